@@ -55,9 +55,10 @@ pub enum CacheMiss {
     Page(PageNo),
     /// This record of the history is not in memory.
     Record(crate::types::Seq),
-    /// Like [`CacheMiss::Record`], for a record that a list will need soon. A list reads many records once, so
-    /// this load may bypass the page cache.
-    Listed(crate::types::Seq),
+    /// Like [`CacheMiss::Record`], for a record that a list needs. The number says how many keys the list's range
+    /// has, including those of later pages. It decides whether the record's whole chunk is read. A list reads many
+    /// records once, so this load may also bypass the page cache.
+    Listed(crate::types::Seq, u64),
     /// The record table of the history chunk that starts at this sequence number is not in memory.
     Table(crate::types::Seq),
     /// A sequential reader needs the whole history chunk that starts at this sequence number. The following

@@ -251,7 +251,11 @@ impl RangeTask {
             return Ok(Progress::More);
         }
         if !self.is_scanned {
-            self.is_scanned = self.scan_range(view, budget)?;
+            self.is_scanned = self.scan_range(view, budget).or_else(|miss| match miss {
+                // A scan at an old revision, or one that sorts by value, may need a record for each of its keys.
+                CacheMiss::Record(seq) => Err(CacheMiss::Listed(seq, view.index.count(self.scan.keys())?)),
+                miss => Err(miss),
+            })?;
         }
         if !self.is_scanned || !self.matches.list_sorted(budget) {
             return Ok(Progress::More);

@@ -114,6 +114,11 @@ impl RangeStream {
         self.scan.revision()
     }
 
+    /// Returns the number of keys that later chunks will contain, or 0 while the keys are being counted.
+    pub fn remaining(&self) -> u64 {
+        if let Stage::Sending { remaining, .. } = self.stage { remaining } else { 0 }
+    }
+
     /// Returns an estimate of the heap memory that the stream holds, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.counting.held_bytes() + self.scan.held_bytes() + self.next.held_bytes()

@@ -73,7 +73,7 @@ impl CacheLoader {
                 ))),
             },
             CacheMiss::Record(_)
-            | CacheMiss::Listed(_)
+            | CacheMiss::Listed(..)
             | CacheMiss::Table(_)
             | CacheMiss::Run(_)
             | CacheMiss::Chunk(_) => Ok(LoadState::LoadingHistory(store.history_mut().fetch(miss))),

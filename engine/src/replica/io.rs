@@ -206,7 +206,7 @@ impl Replica {
     /// Events for read views and for the replica's own requests are delivered as a side effect.
     pub fn poll_event(&mut self) -> Option<Event> {
         use Caller::{Client, Internal, View};
-        let SharedState { events, views, store, outbox, .. } = &mut self.shared;
+        let SharedState { events, views, store, outbox, applies, .. } = &mut self.shared;
         loop {
             match events.pop_front()? {
                 Event::Applied { call: Client(call), result, timings } => {
@@ -215,7 +215,13 @@ impl Replica {
                 Event::Resume { call: Client(call) } => return Some(Event::Resume { call }),
                 Event::Lease { call: Client(call), times } => return Some(Event::Lease { call, times }),
                 Event::Failed { call: Client(call), error } => return Some(Event::Failed { call, error }),
-                Event::Resume { call: View(request) } => views.reply(request, Ok(()), store.history()),
+                Event::Resume { call: View(request) } => {
+                    // The view may have waited for a mapping, which it would otherwise get only with the next write.
+                    if store.history().has_deltas() && applies.is_fully_published() {
+                        views.send_deltas(store.history_mut());
+                    }
+                    views.reply(request, Ok(()), store.history())
+                }
                 Event::Failed { call: View(request), error } => {
                     views.reply(request, Err(error), store.history())
                 }

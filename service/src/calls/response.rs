@@ -111,7 +111,8 @@ impl StreamedResponse {
             &mut self.body
             && self.has_missed_record
         {
-            encoder.prefetch(|seq| prefetch.add(CacheMiss::Listed, seq));
+            let range_keys = encoder.range_keys;
+            encoder.prefetch(|seq| prefetch.add(|seq| CacheMiss::Listed(seq, range_keys), seq));
         }
     }
 
@@ -156,7 +157,10 @@ fn fill_message(
             FillStatus::Full => return Err(TurnEnd::Paused),
             FillStatus::CacheMiss(seq) => {
                 *has_missed_record = true;
-                return Err(store.view().history.record(seq).err().unwrap_or(CacheMiss::Record(seq)).into());
+                return Err(TurnEnd::Miss(match encoder.range_keys {
+                    ..=1 => CacheMiss::Record(seq),
+                    range_keys => CacheMiss::Listed(seq, range_keys),
+                }));
             }
             FillStatus::NeedsBatch => {
                 let list = encoder.scan().expect("the encoder requests a batch only for a scanned list");
@@ -187,7 +191,8 @@ fn begin_chunk(
             Err(TurnEnd::Finished(RpcError::from(ApiError::NoLeader).into()))
         }
         Progress::Done(Some(chunk)) => {
-            let encoder = Encoder::for_chunk(ids, chunk);
+            let mut encoder = Encoder::for_chunk(ids, chunk);
+            encoder.range_keys += chunks.remaining();
             if !out.server.begin_message(out.call, encoder.encoded_len()) {
                 return Ok(());
             }

@@ -41,6 +41,8 @@ pub struct Encoder {
     encoded_len: u64,
     /// Bytes of the response that have not been written yet.
     remaining: u64,
+    /// The number of keys in the ranges that the response covers, regardless of their limits.
+    pub range_keys: u64,
 }
 
 /// A list of records to be inserted at one position of the skeleton.
@@ -95,8 +97,8 @@ impl Encoder {
     }
 
     fn from_plan(plan: ResponsePlan) -> Encoder {
-        let ResponsePlan { skeleton, lists, encoded_len } = plan;
-        Encoder { skeleton, skeleton_done: 0, lists, encoded_len, remaining: encoded_len }
+        let ResponsePlan { skeleton, lists, encoded_len, range_keys } = plan;
+        Encoder { skeleton, skeleton_done: 0, lists, encoded_len, remaining: encoded_len, range_keys }
     }
 
     /// Returns the exact length of the response in bytes.

@@ -52,6 +52,8 @@ pub(super) struct ResponsePlan {
     pub lists: Vec<RecordList>,
     /// Total length of the response in bytes, including the records.
     pub encoded_len: u64,
+    /// The number of keys in the ranges that the response covers, regardless of their limits.
+    pub range_keys: u64,
 }
 
 /// Plans the encoding of a response.
@@ -67,6 +69,7 @@ pub(super) fn plan_chunk(ids: HeaderIds, chunk: RangeChunk) -> ResponsePlan {
     let mut planner = Planner::default();
     let end = planner.writer.mark();
     if let Some(summary) = chunk.end {
+        planner.range_keys = summary.count as u64;
         planner.writer.varint_field(field::RANGE_COUNT, summary.count as u64);
         planner.writer.varint_field(field::RANGE_MORE, u64::from(summary.more));
     }
@@ -84,12 +87,13 @@ pub(super) fn plan_chunk(ids: HeaderIds, chunk: RangeChunk) -> ResponsePlan {
 struct Planner {
     writer: ReverseWriter,
     lists: Vec<RecordList>,
+    range_keys: u64,
 }
 
 impl Planner {
     fn finish(self) -> ResponsePlan {
-        let Planner { writer, lists } = self;
-        ResponsePlan { encoded_len: writer.encoded_len(), skeleton: writer.finish(), lists }
+        let Planner { writer, lists, range_keys } = self;
+        ResponsePlan { encoded_len: writer.encoded_len(), skeleton: writer.finish(), lists, range_keys }
     }
 
     fn response(&mut self, ids: HeaderIds, response: Response) {
@@ -118,6 +122,7 @@ impl Planner {
     }
 
     fn range(&mut self, header: Header, response: RangeResponse) {
+        self.range_keys += response.count as u64;
         self.writer.varint_field(field::RANGE_COUNT, response.count as u64);
         self.writer.varint_field(field::RANGE_MORE, u64::from(response.more));
         match response.kvs {
@@ -139,6 +144,7 @@ impl Planner {
     }
 
     fn delete_range(&mut self, header: Header, response: DeleteResponse) {
+        self.range_keys += response.deleted as u64;
         self.list(field::DELETE_PREV_KVS, response.prev);
         self.writer.varint_field(field::DELETE_DELETED, response.deleted as u64);
         self.header(header);

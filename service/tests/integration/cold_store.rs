@@ -95,6 +95,61 @@ fn list_and_snapshot_read_each_value_once() {
     assert!(take_read_bytes(&mut node) < keys * VALUE_BYTES * 6 / 5);
 }
 
+/// Returns a restarted member that can map its whole history, and a client of it. The keys have been written
+/// `versions` times in a scattered order, and every hundredth has the prefix `k0`.
+fn scattered_member(keys: usize, versions: usize) -> (Node, usize) {
+    let mut node = Node::with(configure);
+    let (client, value) = (node.connect(WINDOW), "v".repeat(VALUE_BYTES / 8));
+    for n in (0..keys * versions).map(|n| n * 397 % keys) {
+        node.send(client, PUT, &put(&format!("k{}/{n:06}", (n % 100).min(1)), &value));
+        node.run_until_idle();
+    }
+    finish_maintenance(&mut node);
+    let mut node = node.restart(|config| {
+        configure(config);
+        config.history.mapped_bytes = 1 << 30;
+    });
+    let client = node.connect(WINDOW);
+    node.open_connection_window(client);
+    (node, client)
+}
+
+#[test]
+fn list_of_a_small_prefix_reads_records_and_list_of_everything_reads_chunks() {
+    for (keys, on_frontend) in KEY_COUNTS.into_iter().flat_map(|keys| [(keys, false), (keys, true)]) {
+        crate::node::ON_FRONTEND.set(on_frontend);
+        let (mut node, client) = scattered_member(keys, 1);
+        let chunks = node.replica.store().history().records().chunks().count();
+        let response: pb::RangeResponse = node.call(client, RANGE, &range("k0", "k1")).unwrap();
+        assert_eq!(response.kvs.len(), keys / 100);
+        let read = take_read_bytes(&mut node);
+        assert!((1..chunks * CHUNK_BYTES / 10).contains(&read), "{read} bytes of {chunks} chunks");
+
+        let mut page = pb::RangeRequest { limit: 50, ..range("k", "l") };
+        for _ in 0..keys / 50 {
+            let response: pb::RangeResponse = node.call(client, RANGE, &page).unwrap();
+            page.key = [&response.kvs[49].key[..], b"\0"].concat().into();
+        }
+        assert_eq!(node.history_reads, vec![CHUNK_BYTES; chunks]);
+    }
+}
+
+#[test]
+fn stream_and_list_at_an_old_revision_read_each_chunk_once() {
+    let keys = KEY_COUNTS[0];
+    let old = pb::RangeRequest { revision: keys as i64 + 1, ..range("k", "l") };
+    for (method, request, versions) in [("/etcdserverpb.KV/RangeStream", range("k", "l"), 1), (RANGE, old, 2)]
+    {
+        let (mut node, client) = scattered_member(keys, versions);
+        let chunks = node.replica.store().history().records().chunks().count();
+        let stream = node.send(client, method, &request);
+        node.run_until_idle();
+        assert_eq!(node.stream(client, stream).status, Some(0));
+        // The old revision is looked up in the table of one chunk.
+        assert!(node.history_reads.len() <= chunks + 1, "{:?} for {chunks} chunks", node.history_reads);
+    }
+}
+
 #[test]
 fn watch_loads_dozens_of_previous_values_at_once() {
     const EVENTS: usize = 200;

@@ -665,7 +665,7 @@ impl Node {
     fn perform_work(&mut self, work: Work) -> bool {
         let is_progress = !matches!(work, Work::Prefault(_));
         if let Work::Disk(token, op) = &work {
-            if let (Owner::History, Op::Read { len, .. }) = (token.owner, op) {
+            if let (Owner::History, Op::Read { len, .. } | Op::Map { len, .. }) = (token.owner, op) {
                 self.history_reads.push(*len);
             }
             if let Op::Create { len, .. } = op {

@@ -57,6 +57,9 @@ pub(super) fn map(file: &File, offset: u64, len: usize, guard: Arc<TruncationGua
     // The lock on the data directory keeps other servers away.
     let map = |options: &MmapOptions| unsafe { options.map(file) };
     let mut memory = map(&options)?;
+    // This reads exactly the range, in one request. Page faults would read the pages around each of them, in pieces
+    // whose size depends on the device's read-ahead setting. An error only loses that advantage.
+    let _ = memory.advise(Advice::WillNeed);
     match memory.advise(Advice::PopulateRead) {
         // Linux before 5.14 lacks this advice. `MAP_POPULATE` has the same effect, but reports no errors.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => memory = map(options.populate())?,

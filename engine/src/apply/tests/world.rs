@@ -91,7 +91,7 @@ impl World {
             CacheMiss::Page(page) => self.store.pages_mut().load(page),
             CacheMiss::Corrupt(description) => panic!("{description}"),
             CacheMiss::Record(_)
-            | CacheMiss::Listed(_)
+            | CacheMiss::Listed(..)
             | CacheMiss::Table(_)
             | CacheMiss::Run(_)
             | CacheMiss::Chunk(_) => {

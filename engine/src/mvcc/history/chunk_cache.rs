@@ -14,8 +14,8 @@
 //! - The replica calls [`History::sweep`] regularly, which runs the CLOCK algorithm (Corbató 1968). It unmaps
 //!   chunks whose pages the kernel has reclaimed, because reading them would block an event loop. While there
 //!   are no writes, it also unmaps chunks that have not been read since its last pass.
-//! - A cold chunk whose records are read often is mapped again, but only if the budget has space for it. It
-//!   never displaces another chunk, so a history that is larger than memory does not thrash.
+//! - A cache miss maps its chunk, in one disk read, if several records of that chunk are wanted. A chunk that has
+//!   been read before never displaces another one, so a history that is larger than memory does not thrash.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,16 +25,17 @@ use bytes::Bytes;
 use storage::disk::mapped;
 use storage::pager;
 
-use super::History;
+use super::chunk::RecordTable;
 use super::cold::LoadRequest;
 use super::delta::HistoryDelta;
 use super::directory::{ChunkInfo, FinishedChunk};
+use super::{History, HistoryError, parse_table};
 use crate::types::Seq;
 
 /// Counts the reads of one chunk, on all threads, since the clock hand last passed it.
 ///
-/// The count saturates at `HOT_READS`. It is only a hint and synchronizes nothing, so accesses are relaxed
-/// and increments may be lost.
+/// The hand only asks whether there were any, so the count saturates at 1. It is a hint and synchronizes nothing, so
+/// accesses are relaxed.
 #[derive(Clone, Debug)]
 pub struct ReadCounter(Arc<AtomicU8>);
 
@@ -49,19 +50,14 @@ impl ReadCounter {
     /// Counts one read. A saturated counter is not written, so threads do not contend for the cache line of a
     /// hot chunk.
     pub(super) fn increment(&self) {
-        let count = self.0.load(Ordering::Relaxed);
-        if count < HOT_READS {
-            self.0.store(count + 1, Ordering::Relaxed);
+        if self.0.load(Ordering::Relaxed) == 0 {
+            self.0.store(1, Ordering::Relaxed);
         }
     }
 
     /// Starts moving the counter into the CPU's cache.
     pub(super) fn prefetch(&self) {
         pager::prefetch(std::slice::from_ref(&*self.0));
-    }
-
-    fn is_hot(&self) -> bool {
-        self.0.load(Ordering::Relaxed) >= HOT_READS
     }
 
     fn take(&self) -> u8 {
@@ -81,9 +77,6 @@ pub(super) struct ChunkCache {
     mapped_bytes: usize,
     /// The clock hand. The next chunk to examine is the first mapped one at or after this sequence number.
     hand: u64,
-    /// The chunk most recently requested to be mapped again. Only one such request runs at a time, because
-    /// they share a queue with the record loads that clients are waiting for.
-    remapping: Option<Seq>,
 }
 
 impl History {
@@ -148,31 +141,55 @@ impl History {
         }
     }
 
-    /// Handles a cache miss on record `seq` by also requesting a mapping of its chunk, if the chunk is read
-    /// often and fits in the budget.
-    pub(super) fn request_mapping(&mut self, seq: Seq) {
-        let Some(slot) = self.records.finished.find_by_seq(seq) else { return };
-        let is_pending = |first| self.records.cold.is_pending(LoadRequest::Mapping(first));
-        if slot.reads.is_hot()
-            && slot.table.is_some()
-            && slot.mapped.is_none()
-            && self.cache.mapped_bytes + self.mapping_cost(&slot.info) <= self.config.mapped_bytes
-            && !self.cache.remapping.is_some_and(is_pending)
-        {
-            self.cache.remapping = Some(slot.info.first_seq);
-            self.records.cold.enqueue(LoadRequest::Mapping(slot.info.first_seq));
+    /// Counts a cache miss on record `seq`. Returns the first sequence number of its chunk if the reader should wait
+    /// for a mapping of that chunk, and `None` if it should load only the record.
+    ///
+    /// The number of wanted records of a chunk is the number of its misses, or its share of the `range_keys` keys
+    /// that a list is going through. A list of a large part of the store therefore reads each chunk once, whereas
+    /// a few gets or the list of a small prefix read only their records.
+    pub(super) fn chunk_to_map(&mut self, seq: Seq, range_keys: u64) -> Option<Seq> {
+        self.records.cold_len(seq)?;
+        let (chunk_count, fits_in_memory) =
+            (self.records.finished.len() as u64, self.size() <= self.config.memory_bytes / 2);
+        let cost = self.mapping_cost(&self.records.finished.find_by_seq(seq)?.info);
+        let slot = self.records.finished.find_by_seq_mut(seq)?;
+        let first = slot.info.first_seq;
+        if self.records.cold.is_pending(LoadRequest::Mapping(first)) {
+            return Some(first);
         }
+        if slot.is_unmappable || self.records.cold.is_pending(LoadRequest::Record(seq)) {
+            return None;
+        }
+        slot.misses = slot.misses.saturating_add(1);
+        let wanted = u64::from(slot.misses).max(range_keys / chunk_count);
+        // A chunk without a table is read for the first time. Its pages stay in the page cache even if the budget
+        // has no space for its mapping, so that its records need no further disk reads.
+        let may_displace = slot.table.is_none() && fits_in_memory;
+        let taken_bytes = if may_displace { 0 } else { self.cache.mapped_bytes };
+        let is_worthwhile = wanted >= WANTED_RECORDS_MIN.min(slot.info.records.div_ceil(2)).into();
+        (is_worthwhile && taken_bytes + cost <= self.config.mapped_bytes).then_some(first)
     }
 
     /// Handles the result of mapping the chunk that starts at `first`, which is `None` if that failed. Unmaps
     /// the oldest chunks if the budget is exceeded.
-    pub(super) fn install_mapping(&mut self, first: Seq, bytes: Option<Bytes>) {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`HistoryError::Corrupt`] if the chunk's table was not in memory and is invalid.
+    pub(super) fn install_mapping(&mut self, first: Seq, bytes: Option<Bytes>) -> Result<(), HistoryError> {
         let slot = self.records.finished.find_by_seq_mut(first).expect("a mapped chunk is in the directory");
-        let (Some(bytes), Some(table)) = (bytes, slot.table.clone()) else {
-            // The chunk has to become hot again before the next attempt.
-            slot.reads.take();
-            return;
+        let Some(bytes) = bytes else {
+            slot.is_unmappable = true;
+            return Ok(());
         };
+        let table = match &slot.table {
+            Some(table) => Arc::clone(table),
+            None => {
+                let tail = bytes.len() - RecordTable::tail_len(slot.info.records);
+                Arc::clone(slot.table.insert(Arc::new(parse_table(&slot.info, &bytes[tail..])?)))
+            }
+        };
+        slot.reads.increment();
         slot.mapped = Some(bytes.clone());
         let info = slot.info;
         self.push_delta(|| HistoryDelta::Mapped { first, table, bytes });
@@ -181,12 +198,12 @@ impl History {
         while self.cache.mapped_bytes > self.config.mapped_bytes {
             self.unmap(*self.cache.mapped.first().expect("the mapped bytes belong to a chunk"));
         }
+        Ok(())
     }
 
     fn unmap(&mut self, first: Seq) {
         let slot = self.records.finished.find_by_seq_mut(first).expect("a mapped chunk is in the directory");
-        slot.mapped = None;
-        slot.reads.take();
+        (slot.mapped, slot.misses) = (None, 0);
         let info = slot.info;
         self.cache.mapped.remove(&first);
         self.cache.mapped_bytes -= self.mapping_cost(&info);
@@ -202,9 +219,11 @@ impl History {
     }
 }
 
-/// Number of reads from which a chunk counts as hot. This many cold reads from the page cache cost about as
-/// much as mapping the whole chunk.
-const HOT_READS: u8 = 16;
+/// Number of wanted records from which a chunk is read as a whole. For a chunk with few records, half of them suffice.
+///
+/// A cloud volume counts the read of a chunk as one request, like that of a record. A lower number would save more
+/// requests, but a list of a small prefix would then read most of the store.
+const WANTED_RECORDS_MIN: u32 = 4;
 
 /// Number of calls to [`History::sweep`] that one pass over all mapped chunks is divided into.
 const SWEEPS_PER_PASS: usize = 200;

@@ -1,7 +1,8 @@
 //! The load queue and the cache for cold records, which are records whose chunk is not in memory.
 //!
 //! Loading a cold record takes up to two disk reads: first the chunk's record table, which then stays in
-//! memory, and then the record itself. The caller is told when both have completed.
+//! memory, and then the record itself. The caller is told when both have completed. If several records of a chunk
+//! are wanted, the whole chunk is mapped instead; see [`chunk_cache`](super::chunk_cache).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,6 +27,10 @@ pub const REQUESTED_RECORDS_MIN: usize = 64;
 /// Maximum number of disk reads in flight.
 pub const READS_MAX: usize = 32;
 
+/// Maximum number of mappings of cold chunks in flight. A WAL write waits behind them in the queue of the disk, and
+/// each takes a slow volume 2 ms. Two are enough to keep the disk busy.
+const MAPPINGS_MAX: usize = 2;
+
 /// Maximum number of whole chunks cached for sequential readers. This is enough for several readers and their
 /// read-ahead.
 pub const CHUNKS_MAX: usize = 32;
@@ -41,7 +46,7 @@ pub enum LoadRequest {
     Run(Seq),
     /// The whole chunk that starts at this sequence number, for reclaim.
     Chunk(Seq),
-    /// A memory mapping of the chunk that starts at this sequence number. No reader waits for it.
+    /// A memory mapping of the chunk that starts at this sequence number.
     Mapping(Seq),
 }
 
@@ -82,6 +87,8 @@ pub struct ColdRecords {
     /// The queued loads that bypass the page cache. A list requests many of them ahead of time, so they wait for
     /// all others.
     list_queue: VecDeque<LoadRequest>,
+    /// The queued mappings of cold chunks.
+    mapping_queue: VecDeque<LoadRequest>,
     in_flight: BTreeMap<u64, StartedLoad>,
     /// Requests that wait for a record table that another load is reading.
     deferred: Vec<LoadRequest>,
@@ -131,6 +138,19 @@ impl ColdRecords {
         }
     }
 
+    /// Queues the mapping of the cold chunk that starts at `first`, unless it is pending already. If `is_urgent` is
+    /// set, it goes ahead of the mappings that lists have requested.
+    pub fn enqueue_mapping(&mut self, first: Seq, is_urgent: bool) {
+        let request = LoadRequest::Mapping(first);
+        if self.pending.insert(request, Caching::Buffered).is_none() {
+            self.mapping_queue.push_back(request);
+        }
+        if is_urgent && let Some(position) = self.mapping_queue.iter().position(|queued| *queued == request) {
+            self.mapping_queue.remove(position);
+            self.mapping_queue.push_front(request);
+        }
+    }
+
     /// Returns how the data of a pending `request` is to be read.
     pub fn caching(&self, request: LoadRequest) -> Caching {
         self.pending.get(&request).copied().unwrap_or_default()
@@ -145,12 +165,22 @@ impl ColdRecords {
     ///
     /// The caller must follow up with [`ColdRecords::started`] or [`ColdRecords::cancel`].
     pub fn take(&mut self) -> Option<LoadRequest> {
-        if self.has_next() { self.queue.pop_front().or_else(|| self.list_queue.pop_front()) } else { None }
+        match self.has_next() {
+            false => None,
+            true if self.can_map() => self.mapping_queue.pop_front(),
+            true => self.queue.pop_front().or_else(|| self.list_queue.pop_front()),
+        }
     }
 
     /// Returns whether [`ColdRecords::take`] would return a request.
     pub fn has_next(&self) -> bool {
-        self.in_flight.len() < READS_MAX && !(self.queue.is_empty() && self.list_queue.is_empty())
+        self.in_flight.len() < READS_MAX
+            && (!self.queue.is_empty() || self.can_map() || !self.list_queue.is_empty())
+    }
+
+    fn can_map(&self) -> bool {
+        let mappings = self.in_flight.values().filter(|load| matches!(load.step, LoadRequest::Mapping(_)));
+        !self.mapping_queue.is_empty() && mappings.count() < MAPPINGS_MAX
     }
 
     /// Sets `load` aside and returns `true` if it would read a table that is being read already.
@@ -222,6 +252,23 @@ mod tests {
         cache.enqueue_with(listed, Caching::Direct);
         cache.enqueue(other);
         assert_eq!([cache.take(), cache.take(), cache.take()], [Some(other), Some(listed), None]);
+    }
+
+    #[test]
+    fn few_cold_chunks_are_mapped_at_a_time_and_urgent_ones_first() {
+        let mut cache = ColdRecords::default();
+        (1..=9).for_each(|first| cache.enqueue_mapping(Seq(first), false));
+        cache.enqueue_mapping(Seq(7), true);
+        cache.enqueue(LoadRequest::Record(Seq(20)));
+        let expected =
+            [LoadRequest::Mapping(Seq(7)), LoadRequest::Mapping(Seq(1)), LoadRequest::Record(Seq(20))];
+        for (id, request) in (0..).zip(expected) {
+            assert_eq!(cache.take(), Some(request));
+            cache.started(id, load(request));
+        }
+        assert_eq!(cache.take(), None);
+        cache.finished(0);
+        assert_eq!(cache.take(), Some(LoadRequest::Mapping(Seq(2))));
     }
 
     #[test]

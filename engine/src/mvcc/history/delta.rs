@@ -177,8 +177,10 @@ impl Records {
     /// Returns the data that resolves a frontend thread's cache miss, to the extent that it is in memory
     /// here.
     pub fn share_loaded(&self, miss: &CacheMiss) -> LoadedData {
-        let (CacheMiss::Record(seq) | CacheMiss::Listed(seq) | CacheMiss::Table(seq) | CacheMiss::Run(seq)) =
-            *miss
+        let (CacheMiss::Record(seq)
+        | CacheMiss::Listed(seq, _)
+        | CacheMiss::Table(seq)
+        | CacheMiss::Run(seq)) = *miss
         else {
             return LoadedData::default();
         };
@@ -190,7 +192,7 @@ impl Records {
                 let run = resident.map(|(table, bytes)| (slot.info, Arc::clone(table), bytes.clone()));
                 LoadedData { table, run, record: None }
             }
-            CacheMiss::Record(_) | CacheMiss::Listed(_) => {
+            CacheMiss::Record(_) | CacheMiss::Listed(..) => {
                 let record = self.record(seq).ok().flatten();
                 let record = record.map(|record| (seq, Bytes::copy_from_slice(record.bytes())));
                 LoadedData { table, record, run: None }

@@ -111,6 +111,10 @@ pub struct FinishedChunk {
     pub written: bool,
     /// Recent reads, for the eviction policy.
     pub reads: ReadCounter,
+    /// The number of cache misses on the chunk's records since it was last mapped.
+    pub misses: u8,
+    /// Whether an attempt to map the chunk has failed. Its records are then loaded one by one.
+    pub is_unmappable: bool,
 }
 
 impl FinishedChunk {
@@ -123,6 +127,8 @@ impl FinishedChunk {
             mapped: None,
             written: true,
             reads: ReadCounter::default(),
+            misses: 0,
+            is_unmappable: false,
         }
     }
 
@@ -169,6 +175,11 @@ impl ChunkDirectory {
         }
         self.firsts.push(slot.info.first_seq);
         self.chunks.push(slot);
+    }
+
+    /// Returns the number of chunks.
+    pub(super) fn len(&self) -> usize {
+        self.chunks.len()
     }
 
     /// Returns the newest finished chunk.

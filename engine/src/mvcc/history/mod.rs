@@ -524,7 +524,8 @@ impl History {
     /// Panics if `miss` is [`CacheMiss::Page`] or [`CacheMiss::Corrupt`], which the history cannot resolve.
     pub fn fetch(&mut self, miss: &CacheMiss) -> LoadRequest {
         let request = match *miss {
-            CacheMiss::Record(seq) | CacheMiss::Listed(seq) => LoadRequest::Record(seq),
+            CacheMiss::Record(seq) => return self.fetch_record(seq, None),
+            CacheMiss::Listed(seq, range_keys) => return self.fetch_record(seq, Some(range_keys)),
             CacheMiss::Table(first) => LoadRequest::Table(first),
             CacheMiss::Run(first) => {
                 self.read_ahead_after(first);
@@ -533,15 +534,19 @@ impl History {
             CacheMiss::Chunk(first) => LoadRequest::Chunk(first),
             CacheMiss::Page(_) | CacheMiss::Corrupt(_) => unreachable!("the history cannot load {miss:?}"),
         };
-        let caching = match *miss {
-            CacheMiss::Listed(seq) => self.caching_for_list(seq),
-            _ => Caching::Buffered,
-        };
-        self.records.cold.enqueue_with(request, caching);
-        if let LoadRequest::Record(seq) = request {
-            self.request_mapping(seq);
-        }
+        self.records.cold.enqueue(request);
         request
+    }
+
+    /// Queues the load of record `seq`, or the mapping of its chunk. Only a list has `range_keys`.
+    fn fetch_record(&mut self, seq: Seq, range_keys: Option<u64>) -> LoadRequest {
+        if let Some(first) = self.chunk_to_map(seq, range_keys.unwrap_or(0)) {
+            self.records.cold.enqueue_mapping(first, range_keys.is_none());
+            return LoadRequest::Mapping(first);
+        }
+        let caching = if range_keys.is_some() { self.caching_for_list(seq) } else { Caching::Buffered };
+        self.records.cold.enqueue_with(LoadRequest::Record(seq), caching);
+        LoadRequest::Record(seq)
     }
 
     /// Decides how a list reads the cold record `seq`.
@@ -665,15 +670,14 @@ impl History {
         let slot = self.records.finished.find_by_seq(request.seq());
         if slot.is_none_or(|slot| (slot.info.segment, slot.info.offset) != location) {
             // Reclaim rewrote or removed the chunk during the read. The data is discarded and the waiter
-            // retries. A mapping has no waiter, and the new chunk's own request may have been dropped as a
-            // duplicate of this one.
+            // retries. The request to map the new chunk may have been dropped as a duplicate of this one.
             if let LoadRequest::Mapping(_) = request {
                 self.records.cold.enqueue(request);
             }
             return Ok(completed);
         }
         match (step, data) {
-            (LoadRequest::Mapping(first), data) => self.install_mapping(first, data),
+            (LoadRequest::Mapping(first), data) => self.install_mapping(first, data)?,
             (LoadRequest::Table(first), Some(data)) => self.install_table(first, &data)?,
             (LoadRequest::Record(seq), Some(data)) => self.install_record(seq, &data)?,
             (LoadRequest::Run(first), Some(data)) => self.install_run(first, data)?,

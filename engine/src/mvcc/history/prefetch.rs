@@ -34,7 +34,7 @@ impl<'a> Prefetch<'a> {
 
     /// Adds `miss(seq)` to the batch if record `seq` is cold. Returns `false` and adds nothing if the batch is
     /// full.
-    pub fn add(&mut self, miss: fn(Seq) -> CacheMiss, seq: Seq) -> bool {
+    pub fn add(&mut self, miss: impl FnOnce(Seq) -> CacheMiss, seq: Seq) -> bool {
         if self.examined == EXAMINED_MAX {
             return false;
         }

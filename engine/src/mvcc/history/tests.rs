@@ -274,10 +274,11 @@ fn only_large_records_of_a_list_bypass_the_page_cache_and_only_if_it_is_too_smal
         history.fetch(&miss(Seq(2)));
         assert!(matches!(history.poll_disk(), Some((_, Op::Read { caching, .. })) if caching == expected));
     };
-    check(100_000, 4096, CacheMiss::Listed, Caching::Direct);
+    let listed: fn(Seq) -> CacheMiss = |seq| CacheMiss::Listed(seq, 1000);
+    check(100_000, 4096, listed, Caching::Direct);
     check(100_000, 4096, CacheMiss::Record, Caching::Buffered);
-    check(100_000, 600, CacheMiss::Listed, Caching::Buffered);
-    check(4_000_000, 4096, CacheMiss::Listed, Caching::Buffered);
+    check(100_000, 600, listed, Caching::Buffered);
+    check(4_000_000, 4096, listed, Caching::Buffered);
 }
 
 /// A direct read returns a part of a larger buffer, which the cache would not count.
@@ -387,6 +388,49 @@ fn history_is_readable_when_no_chunk_can_be_mapped() {
     }
     assert_eq!(cached_and_mapped(history.records()), (0, 0));
     check_versions(&mut history, &mut files, &seqs, 7);
+}
+
+/// Reads `seqs` from a reopened history as a list of `range_keys` keys does. Returns the numbers of mappings and of
+/// other reads. If `can_map` is false, every mapping fails.
+fn count_list_reads(
+    config: Config,
+    seqs: impl Iterator<Item = u64>,
+    range_keys: u64,
+    can_map: bool,
+) -> [usize; 2] {
+    let (mut files, rows, mark) = checkpointed();
+    let mut history = History::open(config, rows, mark, Vec::new(), &mut files).unwrap();
+    let mut counts = [0; 2];
+    for seq in seqs.map(Seq) {
+        while history.records().record(seq).is_err() {
+            history.fetch(&CacheMiss::Listed(seq, range_keys));
+            while let Some((token, op)) = history.poll_disk() {
+                counts[usize::from(matches!(op, Op::Read { .. }))] += 1;
+                let outcome = match op {
+                    Op::Map { .. } if !can_map => {
+                        Err(DiskError::new("map", &std::io::ErrorKind::OutOfMemory.into()))
+                    }
+                    op => files.run(op),
+                };
+                history.on_completed(token, outcome).unwrap();
+            }
+            assert!(counts[0] < 100, "the same chunk is mapped again and again");
+        }
+    }
+    counts
+}
+
+#[test]
+fn chunk_is_mapped_once_if_several_of_its_records_are_wanted() {
+    let chunks = checkpointed().1.len();
+    let scattered = || (0..4000).map(|n| 1 + n * 397 % 4000);
+    assert_eq!(count_list_reads(ALL_MAPPED, scattered(), 4000, true), [chunks, 0]);
+    assert_eq!(count_list_reads(ALL_MAPPED, 1..4, 3, true), [0, 1 + 3], "a table and three records");
+    assert_eq!(count_list_reads(ALL_MAPPED, 1..20, 19, true), [1, 1 + 3]);
+    assert_eq!(count_list_reads(ALL_MAPPED, scattered(), 4000, false)[0], chunks);
+    // Beyond the budget, a chunk is mapped only to bring it into the page cache, and only if it can stay there.
+    assert_eq!(count_list_reads(SMALL, scattered(), 4000, true)[0], chunks);
+    assert_eq!(count_list_reads(Config { memory_bytes: 1 << 20, ..SMALL }, scattered(), 4000, true)[0], 2);
 }
 
 /// The kernel can drop a mapped page and read it from a damaged disk at any time.
