@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use storage::disk::file::FileDisk;
 use storage::disk::record::{Recorder, RecordingDisk};
 use storage::disk::{Disk, DiskError, FileName, IoLimiter, Outcome};
@@ -69,6 +70,11 @@ impl BlockingIo {
     /// Reads from the device instead of the page cache; see [`FileDisk::read_uncached`].
     pub(super) fn read_uncached(&self, file: FileName, offset: u64, len: usize) -> Outcome {
         self.disk.read_uncached(file, offset, len)
+    }
+
+    /// Performs several direct reads in parallel; see [`FileDisk::read_together`].
+    pub(super) fn read_together(&self, reads: &[(FileName, u64, usize)]) -> Vec<Option<Bytes>> {
+        self.disk.read_together(reads)
     }
 
     pub(super) fn limiter(&self) -> &IoLimiter {

@@ -1,10 +1,11 @@
 //! Carries out the disk and memory operations that the replica requests, and reports their results to it.
 //!
-//! The replica does no I/O. It emits [`Work`] items, and [`DiskIo`] runs each in one of three ways:
+//! The replica does no I/O. It emits [`Work`] items, and [`DiskIo`] runs each in one of four ways:
 //!
 //! - WAL writes and syncs go to [`WalIo`], which is io_uring or a dedicated thread.
 //! - Small reads from the *history* (the files that hold the values of all revisions) are first tried inline,
 //!   with a read that succeeds only if the data is in the page cache.
+//! - The direct reads of one iteration, which lists request, share one job on the blocking thread pool.
 //! - Everything else runs on the blocking thread pool, through [`BlockingIo`].
 
 mod blocking;
@@ -78,8 +79,13 @@ impl DiskIo {
     /// Fails if the replica finds the data of an inline read to be corrupt.
     pub(crate) fn start_work(self: &Rc<Self>, replica: &mut Replica) -> Result<bool, Fatal> {
         let (mut has_read, mut deferred) = (false, self.deferred_reads.take().into_iter());
+        let (mut direct_tokens, mut direct_reads) = (Vec::new(), Vec::new());
         while let Some(work) = deferred.next().or_else(|| replica.poll_work()) {
             match work {
+                Work::Disk(token, Op::Read { file, offset, len, caching: Caching::Direct }) => {
+                    direct_tokens.push(token);
+                    direct_reads.push((file, offset, len));
+                }
                 Work::Disk(Token { owner: Owner::History, .. }, Op::Read { .. })
                     if replica.scheduler().grant(Task::InlineRead).0 == 0 =>
                 {
@@ -97,6 +103,9 @@ impl DiskIo {
                 }
                 work => self.spawn(Rc::clone(self).run_in_background(work)),
             }
+        }
+        if !direct_reads.is_empty() {
+            self.spawn(Rc::clone(self).read_together(direct_tokens, direct_reads));
         }
         Ok(has_read)
     }
@@ -210,6 +219,21 @@ impl DiskIo {
             Work::Populate(job) => {
                 let done = self.run_cold_read(move || job.run()).await;
                 self.complete(|replica| replica.on_populated(done));
+            }
+        }
+    }
+
+    /// Performs direct reads in one job and reports their results together, so that a list is resumed once for all of
+    /// them. A read that fails in this job gets one of its own, which also reports any error.
+    async fn read_together(self: Rc<Self>, tokens: Vec<Token>, reads: Vec<(FileName, u64, usize)>) {
+        let blocking = self.blocking.clone();
+        let (results, reads) = self.run_cold_read(move || (blocking.read_together(&reads), reads)).await;
+        for ((token, (file, offset, len)), result) in tokens.into_iter().zip(reads).zip(results) {
+            if let Some(data) = result {
+                self.complete(|replica| replica.on_disk(token, Ok(Output::Data(data))));
+            } else {
+                let op = Op::Read { file, offset, len, caching: Caching::Direct };
+                self.spawn(Rc::clone(&self).run_in_background(Work::Disk(token, op)));
             }
         }
     }

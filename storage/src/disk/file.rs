@@ -17,6 +17,7 @@ use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use super::aio;
 use super::mapped::{self, TruncationGuard};
 use super::removal::FileDeleter;
 use super::writeback::WritebackFile;
@@ -177,6 +178,20 @@ impl FileDisk {
             let op = Op::Read { file, offset, len, caching: Caching::Buffered };
             DiskError::from_read(format!("{op} in data directory {}", self.root.display()), &error)
         })
+    }
+
+    /// Performs `reads`, each of which is a file, an offset and a length, in parallel and with direct I/O.
+    ///
+    /// The result is `None` for a read that has failed, or that the host cannot perform in this way. The caller
+    /// should then pass it to [`Disk::run`].
+    pub fn read_together(&self, reads: &[(FileName, u64, usize)]) -> Vec<Option<bytes::Bytes>> {
+        let mut options = OpenOptions::new();
+        options.read(true).custom_flags(OFlags::DIRECT.bits() as i32);
+        let opened =
+            reads.iter().map(|&(file, offset, len)| Ok((options.open(self.path(file))?, offset, len)));
+        let Ok(opened) = opened.collect::<io::Result<Vec<_>>>() else { return vec![None; reads.len()] };
+        let results = aio::read_all(&opened, SECTOR_BYTES);
+        if results.contains(&None) { aio::read_all(&opened, BLOCK_SIZE) } else { results }
     }
 
     /// Implements [`FileDisk::read_uncached`]. The read is widened to whole sectors, or to whole blocks if the
@@ -466,6 +481,34 @@ mod tests {
         assert!(disk.read_uncached(file, 4096, 2 * BLOCK_SIZE).unwrap_err().is_damage());
         fs::remove_file(scratch.0.join(file.path())).unwrap();
         assert!(disk.read_uncached(file, 0, BLOCK_SIZE).unwrap_err().is_damage());
+    }
+
+    #[test]
+    fn reads_that_run_together_return_their_own_bytes_or_nothing() {
+        let scratch = Scratch::new("together");
+        let mut disk = FileDisk::open(&scratch.0).unwrap();
+        let content = |file: u64| (0..1_u64 << 16).map(|at| (at % 251 + file) as u8).collect::<Bytes>();
+        for number in 0..2 {
+            let file = FileName::History(number);
+            disk.run(Op::Create { file, len: 0 }).unwrap();
+            disk.run(Op::Write { file, offset: 0, data: content(number), durability: Durability::Cached })
+                .unwrap();
+        }
+        let mut reads: Vec<_> =
+            (0..24).map(|n| (FileName::History(n % 2), n * 2001, 1 + 300 * n as usize)).collect();
+        let results = disk.read_together(&reads);
+        // The host may lack direct or asynchronous I/O.
+        let is_supported = results[0].is_some();
+        for (n, (&(_, offset, len), result)) in (0..).zip(reads.iter().zip(results)) {
+            assert_eq!(
+                result,
+                is_supported.then(|| content(n % 2).slice(offset as usize..offset as usize + len))
+            );
+        }
+        reads[1].1 = (1 << 16) - 1;
+        let results = disk.read_together(&reads);
+        assert_eq!((results[0].is_some(), &results[1]), (is_supported, &None), "a read ends after its file");
+        assert_eq!(disk.read_together(&[(FileName::History(2), 0, 1)]), [None]);
     }
 
     #[test]

@@ -46,6 +46,7 @@ use bytes::Bytes;
 
 pub use limiter::IoLimiter;
 
+mod aio;
 pub mod file;
 pub mod lenient;
 mod limiter;

@@ -27,6 +27,10 @@ pub const REQUESTED_RECORDS_MIN: usize = 64;
 /// Maximum number of disk reads in flight.
 pub const READS_MAX: usize = 32;
 
+/// Number of reads in flight from which no direct read of a list is started. Such reads complete together, so a get
+/// would otherwise wait for all of them before its own read could start.
+const LIST_READS_MAX: usize = READS_MAX - 8;
+
 /// Maximum number of mappings of cold chunks in flight. A WAL write waits behind them in the queue of the disk, and
 /// each takes a slow volume 2 ms. Two are enough to keep the disk busy.
 const MAPPINGS_MAX: usize = 2;
@@ -174,8 +178,8 @@ impl ColdRecords {
 
     /// Returns whether [`ColdRecords::take`] would return a request.
     pub fn has_next(&self) -> bool {
-        self.in_flight.len() < READS_MAX
-            && (!self.queue.is_empty() || self.can_map() || !self.list_queue.is_empty())
+        let can_list = !self.list_queue.is_empty() && self.in_flight.len() < LIST_READS_MAX;
+        self.in_flight.len() < READS_MAX && (!self.queue.is_empty() || self.can_map() || can_list)
     }
 
     fn can_map(&self) -> bool {
@@ -252,6 +256,19 @@ mod tests {
         cache.enqueue_with(listed, Caching::Direct);
         cache.enqueue(other);
         assert_eq!([cache.take(), cache.take(), cache.take()], [Some(other), Some(listed), None]);
+    }
+
+    #[test]
+    fn direct_reads_of_lists_leave_room_for_other_loads() {
+        let mut cache = ColdRecords::default();
+        for n in 0..READS_MAX as u64 {
+            cache.enqueue_with(LoadRequest::Record(Seq(n)), Caching::Direct);
+            if let Some(request) = cache.take() {
+                cache.started(n, load(request));
+            }
+        }
+        cache.enqueue(LoadRequest::Record(Seq(100)));
+        assert_eq!([cache.take(), cache.take()], [Some(LoadRequest::Record(Seq(100))), None]);
     }
 
     #[test]
