@@ -3,14 +3,18 @@
 
 use std::fs;
 use std::io;
+use std::time::Duration;
+
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
 
 use super::results::{Cost, Sample};
 
 /// The values of the counters at one point in time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Counters {
-    /// User and system CPU time of the server processes, in clock ticks.
-    cpu_ticks: u64,
+    /// User and system CPU time of the server processes.
+    cpu: Duration,
     written: u64,
     flushes: u64,
     steal_ticks: u64,
@@ -32,9 +36,6 @@ pub(super) struct Usage {
     pub steal: f64,
 }
 
-/// `USER_HZ`, the unit of CPU time in `/proc`. It is 100 on all supported Linux platforms.
-const TICKS_PER_SECOND: f64 = 100.0;
-
 /// Zero-based field positions in `/sys/block/*/stat`.
 const SECTORS_WRITTEN: usize = 6;
 const FLUSHES: usize = 15;
@@ -45,17 +46,16 @@ impl Counters {
     /// Reads the counters. CPU time is summed over the given process IDs.
     pub(super) fn read(processes: &[u32]) -> io::Result<Counters> {
         let (steal_ticks, all_ticks) = steal(&fs::read_to_string("/proc/stat")?);
-        let process_ticks = |id| fs::read_to_string(format!("/proc/{id}/stat")).map(|stat| cpu_ticks(&stat));
-        let cpu_ticks = processes.iter().map(process_ticks).sum::<io::Result<u64>>()?;
+        let cpu = processes.iter().copied().map(cpu_time).sum::<io::Result<Duration>>()?;
         let (written, flushes) = (sum_over_disks(SECTORS_WRITTEN)? * SECTOR_BYTES, sum_over_disks(FLUSHES)?);
-        Ok(Counters { cpu_ticks, written, flushes, steal_ticks, all_ticks })
+        Ok(Counters { cpu, written, flushes, steal_ticks, all_ticks })
     }
 
     /// Returns the resources used since `earlier`.
     pub(super) fn since(&self, earlier: &Counters) -> Usage {
         let all = self.all_ticks.saturating_sub(earlier.all_ticks).max(1);
         Usage {
-            cpu_us: (self.cpu_ticks - earlier.cpu_ticks) as f64 / TICKS_PER_SECOND * 1e6,
+            cpu_us: (self.cpu - earlier.cpu).as_secs_f64() * 1e6,
             written: self.written - earlier.written,
             flushes: self.flushes - earlier.flushes,
             steal: self.steal_ticks.saturating_sub(earlier.steal_ticks) as f64 / all as f64,
@@ -76,11 +76,10 @@ impl Usage {
     }
 }
 
-/// Returns the sum of `utime` and `stime` from `/proc/PID/stat`. The process name can contain spaces, so
-/// fields are counted from its closing parenthesis.
-fn cpu_ticks(stat: &str) -> u64 {
-    let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    after_name.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
+/// Returns the CPU time of a process, including that of its threads that have ended. The times in `/proc/PID/stat`
+/// advance in steps of 10 ms, which is too coarse for an idle server or for a few requests.
+fn cpu_time(id: u32) -> io::Result<Duration> {
+    Ok(clock_getcpuclockid(Pid::from_raw(id as i32))?.now()?.into())
 }
 
 /// Returns the stolen and the total ticks from the first line of `/proc/stat`, which covers all CPUs.
@@ -110,11 +109,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_and_steal_ticks_are_parsed_from_proc() {
-        assert_eq!(cpu_ticks("7 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 30 12 0 0 20"), 42);
+    fn cpu_time_and_steal_ticks_are_read() {
         assert_eq!(steal("cpu  1 2 3 4 5 6 7 8 0 0\ncpu0 1"), (8, 36));
         let id = std::process::id();
         let before = Counters::read(&[id]).unwrap();
-        assert!(Counters::read(&[id]).unwrap().since(&before).cpu_us >= 0.0);
+        assert!(Counters::read(&[id]).unwrap().since(&before).cpu_us > 0.0);
     }
 }
