@@ -25,7 +25,8 @@ directory on the disk that you want to measure. Restarts use a cold page cache o
 #[derive(Debug, Parser)]
 #[command(name = "compare", bin_name = "cargo xtask bench", after_help = AFTER_HELP)]
 pub struct Args {
-    /// Run only this part; can be repeated (default: all parts except soak, node-leases, tail and cost)
+    /// Run only this part; can be repeated (default: all parts except soak, node-leases, tail,
+    /// worst-cases and cost)
     #[arg(long = "part", value_name = "PART", value_delimiter = ',')]
     parts: Vec<Part>,
 
@@ -60,6 +61,10 @@ pub struct Args {
     /// etcd 3.7 binary (default: etcd in $ETCD37_DIR or in tests/borrowed/bin/etcd37)
     #[arg(long, value_name = "PATH")]
     reference: Option<PathBuf>,
+
+    /// Value of --kontiki-threads for Kontiki and the baseline (default: the server chooses)
+    #[arg(long, value_name = "N", value_parser = positive::<usize>())]
+    threads: Option<usize>,
 
     /// Use small defaults for a short trial run
     #[arg(long)]
@@ -179,6 +184,9 @@ impl Args {
         if let Some(path) = &self.baseline {
             contenders.push(Contender::with_etcd_api(BASELINE, path, "check the path given to --baseline")?);
         }
+        for contender in &mut contenders {
+            contender.binary.flags.extend(self.threads.map(|threads| format!("--kontiki-threads={threads}")));
+        }
         for &server in self.other_servers() {
             match self.contender(server, &kontiki) {
                 Ok(contender) => contenders.push(contender),
@@ -262,6 +270,13 @@ mod tests {
     fn explicit_options_override_the_quick_defaults() {
         let options = parse("--rounds 3 --quick").options();
         assert_eq!((options.rounds, options.idle_rounds, options.keys), (3, 3, 20_000));
+    }
+
+    #[test]
+    fn threads_apply_only_to_kontiki_and_the_baseline() {
+        let args = parse("--threads 3 --etcd-only --subject /bin/sh --baseline /bin/sh --reference /bin/sh");
+        let flags: Vec<_> = args.contenders().unwrap().iter().map(|it| it.binary.flags.concat()).collect();
+        assert_eq!(flags, ["--kontiki-threads=3", "--kontiki-threads=3", ""]);
     }
 
     #[test]

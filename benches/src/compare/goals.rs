@@ -15,6 +15,10 @@ use super::slow_disk::{SLOW_GETS, SLOW_PUTS};
 use super::soak::THIRDS;
 use super::tail::{COMPACTING, DEFRAGMENTING, LISTING, QUIET, REPLACING, SAVING};
 use super::updates::{CLUSTER_UPDATES, UPDATE_MEMORY, UPDATES};
+use super::worst_cases::{
+    COLD_LIST, CPU_MS, EPOLL, IDLE_THREADS, LIMITED_PUTS, OLD_COUNT, OLD_LIST, QUEUE_HEAD, REPLAY, RESUME,
+    SMALL_DIRECTORY,
+};
 
 /// A goal for one metric of one Kontiki scenario.
 struct Goal {
@@ -65,6 +69,16 @@ const VS_BASELINE: Reference = Reference::Server(BASELINE);
 
 /// The goals, in the order in which the report lists them.
 const GOALS: &[Goal] = &[
+    required(COLD_LIST, Metric::Single("s"), VS_ETCD, 0.7),
+    required(RESUME, Metric::Single(CPU_MS), VS_ETCD, 1.0 / 4.0),
+    required(OLD_LIST, Metric::Single(CPU_MS), VS_ETCD, 1.0 / 2.0),
+    required(OLD_COUNT, Metric::Single(CPU_MS), VS_ETCD, 1.0 / 2.0),
+    required(REPLAY, Metric::Single(CPU_MS), VS_ETCD, 1.0),
+    required(QUEUE_HEAD, Metric::Single(CPU_MS), VS_ETCD, 1.0 / 4.0),
+    required(SMALL_DIRECTORY, Metric::Single("MB"), VS_ETCD, 1.0 / 2.0),
+    required(IDLE_THREADS, Metric::Single("% of a core"), VS_ETCD, 1.0),
+    required(LIMITED_PUTS, Metric::P50, Reference::Server(EPOLL), 1.0),
+    required(LIMITED_PUTS, Metric::P50, VS_ETCD, 1.0),
     required(QUIET, Metric::P99, VS_ETCD, 1.0 / 8.0),
     required(COMPACTING, Metric::P99, Reference::Scenario(QUIET), 3.0),
     required(SAVING, Metric::P99, Reference::Scenario(QUIET), 3.0),
@@ -250,7 +264,9 @@ mod tests {
                 || [CHECKPOINT, SNAPSHOT, RECLAIM, IDLE_CPU, THIRDS[2].puts, THIRDS[2].descriptors]
                     .contains(&goal.scenario)
                 || [NODE_LEASES, UPDATES, AFTER_KILL, ONE_ENDPOINT, THREE_ENDPOINTS].contains(&goal.scenario)
-                || [QUIET, COMPACTING, SAVING, LISTING, DEFRAGMENTING, REPLACING].contains(&goal.scenario);
+                || [QUIET, COMPACTING, SAVING, LISTING, DEFRAGMENTING, REPLACING].contains(&goal.scenario)
+                || [COLD_LIST, IDLE_THREADS, LIMITED_PUTS].contains(&goal.scenario)
+                || [RESUME, OLD_LIST, OLD_COUNT, REPLAY, QUEUE_HEAD].contains(&goal.scenario);
             assert!(is_in_other_part || throughput_names.contains(&goal.scenario), "{}", goal.scenario);
         }
     }

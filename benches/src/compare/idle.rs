@@ -2,6 +2,7 @@
 //! and then with many small keys.
 
 use std::error::Error;
+use std::io;
 use std::thread;
 use std::time::Duration;
 
@@ -38,10 +39,7 @@ pub(super) fn run_idle(
     let running = contender.start()?;
     let id = running.server.id();
     thread::sleep(SETTLE_TIME);
-    let before = Counters::read(&[id])?;
-    thread::sleep(IDLE_TIME);
-    let usage = Counters::read(&[id])?.since(&before);
-    results.add_value(IDLE_CPU, "% of a core", usage.cpu_us / IDLE_TIME.as_micros() as f64 * 100.0);
+    results.add_value(IDLE_CPU, "% of a core", cpu_percent(id, IDLE_TIME)?);
     results.add_value(IDLE_MEMORY, "MB", resident_mb(id)?);
     if !options.is_selected(LOADED_MEMORY) {
         return Ok(());
@@ -56,4 +54,12 @@ pub(super) fn run_idle(
     thread::sleep(PAUSE_AFTER_LOAD);
     results.add_value(LOADED_MEMORY, "MB", resident_mb(id)?);
     Ok(())
+}
+
+/// Waits for `duration`, and returns the percentage of one core that the process `id` has used in that time.
+pub(super) fn cpu_percent(id: u32, duration: Duration) -> io::Result<f64> {
+    let before = Counters::read(&[id])?;
+    thread::sleep(duration);
+    let usage = Counters::read(&[id])?.since(&before);
+    Ok(usage.cpu_us / duration.as_micros() as f64 * 100.0)
 }

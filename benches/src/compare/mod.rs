@@ -10,8 +10,9 @@
 //!
 //! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
 //! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
-//! of the other stores. `counters` and `host` read from the kernel. `report` writes the files, with the help
-//! of `baseline` and `chart`. `goals` checks the results, and `args` defines the command line.
+//! of the other stores. `counters` and `host` read from the kernel, and `volume` imitates a cloud volume.
+//! `report` writes the files, with the help of `baseline` and `chart`. `goals` checks the results, and `args`
+//! defines the command line.
 
 mod args;
 mod baseline;
@@ -39,6 +40,8 @@ mod slow_disk;
 mod soak;
 mod tail;
 mod updates;
+mod volume;
+mod worst_cases;
 mod zookeeper;
 
 use std::error::Error;
@@ -80,6 +83,8 @@ pub enum Part {
     Tail,
     /// Latency of the consistent reads that kube-apiserver answers from its cache.
     ConsistentReads,
+    /// Cold starts, old revisions, resuming watches, small members and limited IOPS (runs only if named).
+    WorstCases,
     /// Everything that has a goal relative to --baseline, taken from three other parts (runs only if named).
     Cost,
 }
@@ -92,7 +97,7 @@ impl Part {
 
     /// Returns whether this part runs if the command line names no part.
     fn runs_by_default(self) -> bool {
-        !matches!(self, Part::Soak | Part::NodeLeases | Part::Tail | Part::Cost)
+        !matches!(self, Part::Soak | Part::NodeLeases | Part::Tail | Part::WorstCases | Part::Cost)
     }
 
     /// Returns whether `contender` takes part.
@@ -143,6 +148,10 @@ pub fn run_parts(
             }
             Part::NodeLeases => {
                 node_leases::run_node_leases(&included, options, results)?;
+                continue;
+            }
+            Part::WorstCases => {
+                worst_cases::run_worst_cases(&included, options, results)?;
                 continue;
             }
             Part::Cost => {

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use super::baseline::baseline_table;
 use super::contender::{Contender, ETCD_FLAGS, Protocol};
+use super::goals::goal_table;
 use super::results::{Metric, Results};
 use super::scenario::Options;
 use super::{Part, chart, cost, host, node_leases};
@@ -19,6 +20,10 @@ See the [benchmark guide](../../README.md) for the method and the scenarios.";
 const BASELINE_LEGEND: &str = "\
 Each ratio is Kontiki's median divided by the baseline's. Higher is better for ops/s, and lower is better for
 all other metrics. The last column shows how much the ratio varied between rounds.";
+
+const WORST_CASES_LEGEND: &str = "\
+Each ratio is Kontiki's median divided by that of the server under \"Relative to\", and lower is better. The
+[benchmark guide](../../README.md#worst-cases) describes the data and the flags of each scenario.";
 
 /// The flags whose values are paths on this machine, which a report does not show.
 const PATH_FLAGS: [&str; 3] = ["--subject", "--baseline", "--reference"];
@@ -74,8 +79,13 @@ impl Report<'_> {
         }
         let missing =
             results.missing.iter().map(|(what, rounds)| format!("- {what} (rounds affected: {rounds})\n"));
+        let goals = match self.parts {
+            [Part::WorstCases] => goal_table(results, self.options.keys),
+            _ => String::new(),
+        };
         let sections = [
             ("Setup", None, self.setup(data)),
+            ("Goals", Some(WORST_CASES_LEGEND), goals),
             ("Comparison with the baseline", Some(BASELINE_LEGEND), baseline_table(results)),
             ("Throughput and latency", None, sample_table(results)),
             ("Times and resource usage", None, single_value_table(results)),
@@ -114,7 +124,12 @@ impl Report<'_> {
         let has_own_data = |part: &Part| {
             matches!(
                 part,
-                Part::Kubernetes | Part::Updates | Part::NodeLeases | Part::Tail | Part::ConsistentReads
+                Part::Kubernetes
+                    | Part::Updates
+                    | Part::NodeLeases
+                    | Part::Tail
+                    | Part::ConsistentReads
+                    | Part::WorstCases
             )
         };
         if !self.parts.iter().all(has_own_data) {

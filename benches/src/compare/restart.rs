@@ -55,7 +55,8 @@ pub(super) fn run_restarts(
     Ok(())
 }
 
-fn terminate(binary: &Binary, server: Server) -> io::Result<Site> {
+/// Stops a server gracefully, and returns its site.
+pub(super) fn terminate(binary: &Binary, server: Server) -> io::Result<Site> {
     let (status, site) = server.terminate()?;
     status
         .map(|_| site)
@@ -98,7 +99,11 @@ fn restart_twice(
 }
 
 /// Starts `binary` and reads one key until that succeeds. Returns the server and the time since its launch.
-fn first_read(binary: &Binary, site: Site, options: &Options) -> Result<(Server, Duration), Box<dyn Error>> {
+pub(super) fn first_read(
+    binary: &Binary,
+    site: Site,
+    options: &Options,
+) -> Result<(Server, Duration), Box<dyn Error>> {
     let workload = options.workload(Method::Get);
     let request = Request::grpc(workload.path(), &workload.message(&key_bytes(options.keys / 2)));
     let started = Instant::now();

@@ -1,0 +1,166 @@
+//! The `worst-cases` part: workloads that are far from the usual ones, and in which Kontiki must still cost no more
+//! than etcd.
+//!
+//! `history` measures reads and watches of old revisions, and `limited_iops` a member on a cloud volume. This module
+//! runs the rounds, and measures the size and the idle CPU time of a small member. Every measurement has a new server
+//! process, and a wrong response ends the run with an error.
+
+mod history;
+mod limited_iops;
+
+use std::error::Error;
+use std::io;
+use std::process::Command;
+use std::time::Duration;
+
+use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::mvccpb::KeyValue;
+use kontiki_tests::harness::requests::range;
+use kontiki_tests::harness::server::Server;
+use load::{LoadMode, Plan};
+
+use super::contender::Contender;
+use super::idle::cpu_percent;
+use super::results::Results;
+use super::scenario::Options;
+
+pub(super) use history::{OLD_COUNT, OLD_LIST, QUEUE_HEAD, REPLAY, RESUME};
+pub(super) use limited_iops::{COLD_LIST, EPOLL, LIMITED_PUTS};
+
+/// The names of this module's two measurements in reports.
+pub(super) const SMALL_DIRECTORY: &str = "directory of a store of 4 MB after 140000 single puts";
+pub(super) const IDLE_THREADS: &str = "idle member with 8 threads";
+
+/// The unit of the CPU time of a whole measurement.
+pub(super) const CPU_MS: &str = "ms of CPU time";
+
+/// A server has finished its background work when it uses less than [`SETTLED_CPU_PERCENT`] for one interval.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
+const SETTLE_INTERVALS_MAX: usize = 20;
+const SETTLED_CPU_PERCENT: f64 = 3.0;
+
+/// The small store has 2 MB of live values. Each pass overwrites all of them, and is followed by a compaction.
+const SMALL_KEYS: u64 = 4_000;
+const SMALL_VALUE_LEN: usize = 500;
+const SMALL_PASSES: u64 = 35;
+
+/// Runs all rounds of the selected measurements. The servers alternate in each of them.
+pub(super) fn run_worst_cases(
+    contenders: &[&Contender],
+    options: &Options,
+    results: &mut Results,
+) -> Result<(), Box<dyn Error>> {
+    if options.is_selected(COLD_LIST) {
+        limited_iops::run_cold_lists(contenders, options, results)?;
+    }
+    let mut alternate = |name: &str, rounds: usize, measure: &Measure<'_>| {
+        for round in (1..=rounds).filter(|_| options.is_selected(name)) {
+            for contender in contenders {
+                let server = &contender.binary.name;
+                results.begin_round(round, server);
+                measure(contender, round, results).map_err(|error| format!("{server}, {name}: {error}"))?;
+            }
+        }
+        Ok::<(), Box<dyn Error>>(())
+    };
+    for (name, workload) in history::WORKLOADS {
+        alternate(name, options.rounds, &|contender, _, results| {
+            results.add_value(name, CPU_MS, workload(&start_without_syncs(contender)?)?);
+            Ok(())
+        })?;
+    }
+    // The size of a directory does not depend on the speed of the machine, so one round is enough.
+    alternate(SMALL_DIRECTORY, 1, &|contender, _, results| {
+        results.add_value(SMALL_DIRECTORY, "MB", small_directory_mb(contender, options)?);
+        Ok(())
+    })?;
+    alternate(IDLE_THREADS, options.rounds, &|contender, _, results| {
+        results.add_value(IDLE_THREADS, "% of a core", idle_cpu_percent(contender, options)?);
+        Ok(())
+    })?;
+    alternate(LIMITED_PUTS, options.rounds, &|contender, round, results| {
+        limited_iops::run_puts(contender, options, round, results)
+    })
+}
+
+/// A function that takes one measurement of one contender. Its second argument is the number of the round.
+type Measure<'a> = dyn Fn(&Contender, usize, &mut Results) -> Result<(), Box<dyn Error>> + 'a;
+
+/// Starts a server that does not sync its writes. That shortens the fills, which are not measured.
+fn start_without_syncs(contender: &Contender) -> Result<Server, Box<dyn Error>> {
+    Ok(contender.with_flag(&contender.binary.name, "--unsafe-no-fsync").start()?.server)
+}
+
+/// Returns the disk space that a small store occupies after many puts, which arrive one at a time.
+fn small_directory_mb(contender: &Contender, options: &Options) -> Result<f64, Box<dyn Error>> {
+    let server = start_without_syncs(contender)?;
+    let mut client = Client::open(server.client())?;
+    let fill = Options { keys: SMALL_KEYS, value_len: SMALL_VALUE_LEN, ..options.clone() }.fill_plan();
+    let plan = Plan { connections: 1, mode: LoadMode::ClosedLoop { streams: 1 }, ..fill };
+    for pass in 1..=SMALL_PASSES {
+        load::run(&server.client().into(), &plan)?;
+        let revision = (1 + pass * SMALL_KEYS) as i64;
+        check(count_and_revision(&mut client)? == (SMALL_KEYS as i64, revision), "some puts are missing")?;
+        expect_ok(client.compact(revision, true))?;
+    }
+    settle(&server)?;
+    // A graceful shutdown might free space that a running member needs.
+    let site = server.kill()?;
+    let output = Command::new("du").args(["-s", "-B1"]).arg(site.data_dir()).output()?;
+    check(output.status.success(), "du cannot read the data directory")?;
+    let bytes: f64 = String::from_utf8(output.stdout)?.split('\t').next().unwrap_or_default().parse()?;
+    Ok(bytes / 1e6)
+}
+
+/// Returns the CPU usage of an empty member that has the threads of a host with eight or more CPUs.
+fn idle_cpu_percent(contender: &Contender, options: &Options) -> Result<f64, Box<dyn Error>> {
+    let mut contender = contender.clone();
+    if contender.is_kontiki() {
+        contender.binary.flags.push("--kontiki-threads=8".to_owned());
+    } else {
+        contender.binary.launcher = vec!["env".to_owned(), "GOMAXPROCS=8".to_owned()];
+    }
+    let server = contender.start()?.server;
+    settle(&server)?;
+    let percent = cpu_percent(server.id(), options.duration)?;
+    check(count_and_revision(&mut Client::open(server.client())?)? == (0, 1), "the store is not empty")?;
+    Ok(percent)
+}
+
+/// Waits until the work that earlier requests have caused is done, so that a measurement does not include it.
+fn settle(server: &Server) -> io::Result<()> {
+    for _ in 0..SETTLE_INTERVALS_MAX {
+        if cpu_percent(server.id(), SETTLE_INTERVAL)? < SETTLED_CPU_PERCENT {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of keys in the store and its current revision.
+fn count_and_revision(client: &mut Client) -> io::Result<(i64, i64)> {
+    let response = expect_ok(client.range(&pb::RangeRequest { count_only: true, ..range("\0", "\0") }))?;
+    Ok((response.count, response.header.unwrap_or_default().revision))
+}
+
+/// Lists all keys at `revision` in pages of `limit` keys. A `revision` of 0 means the current one.
+fn list(client: &mut Client, revision: i64, limit: i64) -> io::Result<Vec<KeyValue>> {
+    let mut request = pb::RangeRequest { revision, limit, ..range("\0", "\0") };
+    let mut listed = Vec::new();
+    loop {
+        let page = expect_ok(client.range(&request))?;
+        let Some(last) = page.kvs.last().filter(|_| page.more) else {
+            listed.extend(page.kvs);
+            return Ok(listed);
+        };
+        check(page.kvs.len() as i64 == limit, "a page that is not the last has the wrong number of keys")?;
+        request.key = [&last.key[..], &[0]].concat().into();
+        listed.extend(page.kvs);
+    }
+}
+
+/// Returns an error with the text `fault` unless `is_right` is true.
+fn check(is_right: bool, fault: &str) -> io::Result<()> {
+    if is_right { Ok(()) } else { Err(io::Error::other(fault)) }
+}
