@@ -15,7 +15,8 @@ const BATCH_LEN: usize = 100;
 /// The number of transactions in flight at a time.
 const PIPELINE_DEPTH: usize = 16;
 
-/// Applies `operations` in large pipelined transactions. No two of them may use the same key.
+/// Applies `operations` in large pipelined transactions, whose order is not defined. No key may occur twice among
+/// 100 consecutive operations.
 ///
 /// # Errors
 ///
