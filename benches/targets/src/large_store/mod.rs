@@ -140,6 +140,10 @@ fn run_mix(members: &mut Members, objects: &Objects, load: Load, report: &mut Re
     println!("    all {} minutes: {}", load.minutes, samples[samples.len() - 1].since(&samples[0]));
     for (kind, summary) in latencies {
         println!("    {kind:?}: {summary}");
+        if kind == mix::Kind::ListPage {
+            // A page's latency begins when it is due, so this is also missed if pages are left unserved.
+            report.at_most("p99 of list pages", summary.p99, Duration::from_secs(1));
+        }
     }
     let counts = members.iteration_counts()?.into_iter().zip(iterations);
     let counts: Vec<(String, u64)> =
