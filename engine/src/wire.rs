@@ -122,9 +122,11 @@ fn set_nonzero<'a>(field: &mut i64, number: u64, rest: &'a [u8]) -> Option<&'a [
 /// Decodes the varint at the start of `bytes`, and returns it with the remaining bytes.
 ///
 /// Returns `None` if the varint is truncated, exceeds 64 bits, or is not in its shortest form.
+#[inline]
 pub fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0u64;
-    for (i, &byte) in bytes.iter().enumerate().take(10) {
+    for i in 0..10 {
+        let byte = *bytes.get(i)?;
         if i == 9 && byte > 1 {
             return None;
         }

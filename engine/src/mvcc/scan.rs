@@ -7,7 +7,7 @@ use storage::pager::page::ReadPages;
 
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::EntryScan;
-use crate::mvcc::index::entry::KeyEntry;
+use crate::mvcc::index::entry::{EntryStart, KeyEntry};
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::request::{Filter, KeyRange};
 use crate::types::Revision;
@@ -103,6 +103,11 @@ impl KeyScan {
             if !should_continue {
                 return Ok(true);
             }
+            if entry.tombstone {
+                // One unit is left for the next key, because the scan can only resume after that.
+                let last = self.at.last;
+                scan.skip_some(|next| next.tombstone && next.seq <= last && budget.0 > 1 && budget.spend());
+            }
         }
     }
 
@@ -122,8 +127,8 @@ impl KeyScan {
     ) -> Result<bool, CacheMiss> {
         let (at, mut scan) = (self.at, self.entries(view));
         // A tombstone that has come from a snapshot has the create revision 0.
-        let existed = |entry: &KeyEntry| match entry.seq <= at.last {
-            true => Some(entry.is_live()),
+        let existed = |entry: EntryStart| match entry.seq <= at.last {
+            true => Some(!entry.tombstone),
             false => (1..at.revision.0).contains(&entry.created.0).then_some(true),
         };
         while budget.spend() {
@@ -137,7 +142,7 @@ impl KeyScan {
             });
             let Some((key, entry)) = scan.next()? else { return Ok(true) };
             budget.charge(key.len());
-            let is_counted = match existed(&entry) {
+            let is_counted = match existed(entry.start()) {
                 Some(existed) => existed,
                 None => find_version(view, key, &entry, at, budget)?.is_some(),
             };

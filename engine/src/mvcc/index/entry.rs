@@ -67,12 +67,9 @@ impl KeyEntry {
 
     /// Decodes the result of [`KeyEntry::encode`]. Returns `None` for any bytes that `encode` would not
     /// produce.
-    #[inline(always)]
     pub fn decode(bytes: &[u8]) -> Option<KeyEntry> {
-        let (&flags, mut rest) = bytes.split_first()?;
-        let seq = Seq(varint(&mut rest)?);
-        let modified = i64::try_from(varint(&mut rest)?).ok()?;
-        let created = modified.checked_sub_unsigned(varint(&mut rest)?).filter(|&created| created >= 0)?;
+        let (EntryStart { seq, modified, created, tombstone }, mut rest) = EntryStart::decode(bytes)?;
+        let flags = bytes[0];
         let version = i64::try_from(varint(&mut rest)?).ok()?;
         let wire_len = u32::try_from(varint(&mut rest)?).ok()?;
         let lease = match flags & LEASE {
@@ -83,9 +80,43 @@ impl KeyEntry {
         if flags & !(TOMBSTONE | LEASE) != 0 || (flags & LEASE != 0) != (lease != LeaseId::NONE) {
             return None;
         }
-        let tombstone = flags & TOMBSTONE != 0;
-        let (modified, created) = (Revision(modified), Revision(created));
         Some(KeyEntry { seq, modified, created, version, wire_len, lease, tombstone })
+    }
+
+    /// Returns the fields that come first in the encoding.
+    pub fn start(&self) -> EntryStart {
+        EntryStart {
+            seq: self.seq,
+            modified: self.modified,
+            created: self.created,
+            tombstone: self.tombstone,
+        }
+    }
+}
+
+/// The first fields of an encoded [`KeyEntry`], which say when the key has existed.
+#[derive(Clone, Copy, Debug)]
+pub struct EntryStart {
+    /// See [`KeyEntry::seq`].
+    pub seq: Seq,
+    /// See [`KeyEntry::modified`].
+    pub modified: Revision,
+    /// See [`KeyEntry::created`].
+    pub created: Revision,
+    /// See [`KeyEntry::tombstone`].
+    pub tombstone: bool,
+}
+
+impl EntryStart {
+    /// Decodes the start of an encoded entry, and returns the remaining bytes too.
+    #[inline(always)]
+    pub(super) fn decode(bytes: &[u8]) -> Option<(EntryStart, &[u8])> {
+        let (&flags, mut rest) = bytes.split_first()?;
+        let seq = Seq(varint(&mut rest)?);
+        let modified = i64::try_from(varint(&mut rest)?).ok()?;
+        let created = modified.checked_sub_unsigned(varint(&mut rest)?).filter(|&created| created >= 0)?;
+        let (modified, created, tombstone) = (Revision(modified), Revision(created), flags & TOMBSTONE != 0);
+        Some((EntryStart { seq, modified, created, tombstone }, rest))
     }
 }
 
@@ -125,7 +156,9 @@ impl std::ops::Deref for EncodedEntry {
 #[inline(always)]
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
-    for (i, &byte) in bytes.iter().take(VARINT_MAX).enumerate() {
+    // The compiler unrolls a loop with a constant bound, which halves its instructions.
+    for i in 0..VARINT_MAX {
+        let byte = *bytes.get(i)?;
         let bits = u64::from(byte & 0x7f);
         value |= bits << (7 * i);
         if byte < 0x80 {

@@ -55,7 +55,7 @@ pub mod write;
 pub(crate) mod tests;
 
 use cursor::{Cursor, StartBound};
-use entry::KeyEntry;
+use entry::{EntryStart, KeyEntry};
 use table::{Table, TreeKey};
 use write::PreviousEntry;
 
@@ -421,8 +421,9 @@ impl<R: ReadPages> EntryScan<'_, R> {
 
     /// Passes over some of the next keys, for all of whose newest versions `is_skipped` returns `true`. This takes a
     /// fraction of the time of [`EntryScan::next`].
-    pub fn skip_some(&mut self, mut is_skipped: impl FnMut(&KeyEntry) -> bool) {
-        self.cursor.skip_in_leaf(|value| KeyEntry::decode(value).is_some_and(|entry| is_skipped(&entry)));
+    pub fn skip_some(&mut self, mut is_skipped: impl FnMut(EntryStart) -> bool) {
+        self.cursor
+            .skip_in_leaf(|value| EntryStart::decode(value).is_some_and(|(start, _)| is_skipped(start)));
     }
 
     /// Returns the next key and its newest version, or `None` at the end of the range.
