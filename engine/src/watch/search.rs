@@ -113,9 +113,9 @@ fn next_of_key<'a, R: ReadPages>(
     let mut found = loop {
         let start = known.first_from(at).map_or(newest.seq, |known| known.min(newest.seq));
         match history.record(start)? {
-            Some(record) => break record,
-            None if start == newest.seq => return Ok(missing),
-            None => known.remove(start),
+            Some(record) if record.key() == key => break record,
+            _ if start == newest.seq => return Ok(missing),
+            _ => known.remove(start),
         }
     };
     loop {

@@ -14,8 +14,10 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::hash::BuildHasher;
 
 use foldhash::HashMap;
+use foldhash::fast::FixedState;
 use sha2::{Digest, Sha256};
 
 use crate::types::Seq;
@@ -24,7 +26,7 @@ use crate::types::Seq;
 /// saved one, which is far more than can happen while a search waits for one record.
 const GENERATION_LEN: usize = 16 * 1024;
 
-/// The maximum number of [`KnownVersions`] of all keys. Each takes about 60 bytes.
+/// The maximum number of [`KnownVersions`] of all keys. Each takes about 30 bytes.
 const KNOWN_VERSIONS_MAX: usize = if cfg!(test) { 256 } else { 16 * 1024 };
 
 /// The SHA-256 digest of a key, which stands in for a key that may be long.
@@ -46,7 +48,7 @@ impl SearchId {
 pub(super) struct Bookmarks {
     /// The current generation, followed by the previous one.
     generations: RefCell<[HashMap<SearchId, Seq>; 2]>,
-    known_versions: RefCell<BTreeSet<(KeyDigest, Seq)>>,
+    known_versions: RefCell<BTreeSet<(u64, Seq)>>,
 }
 
 impl Bookmarks {
@@ -66,15 +68,16 @@ impl Bookmarks {
 
     /// Returns the known versions of `key`.
     pub(super) fn known_versions(&self, key: &[u8]) -> KnownVersions<'_> {
-        KnownVersions { all: &self.known_versions, key: Sha256::digest(key).into() }
+        KnownVersions { all: &self.known_versions, key: FixedState::default().hash_one(key) }
     }
 }
 
-/// Some of the records in the version chain of one key. They may have been reclaimed since they were added.
+/// Some of the records in the version chain of one key. They may have been reclaimed since they were added, and may
+/// belong to another key with the same hash.
 #[derive(Debug)]
 pub struct KnownVersions<'a> {
-    all: &'a RefCell<BTreeSet<(KeyDigest, Seq)>>,
-    key: KeyDigest,
+    all: &'a RefCell<BTreeSet<(u64, Seq)>>,
+    key: u64,
 }
 
 impl KnownVersions<'_> {
