@@ -204,9 +204,12 @@ fn rotate_right(mut node: Box<Node>) -> Box<Node> {
 }
 
 fn stab(link: &Link, key: &[u8], found: &mut Vec<u32>) {
-    let Some(node) = link.as_ref().filter(|node| node.end_max.is_after(key)) else { return };
-    stab(&node.left, key, found);
-    if *node.first <= *key {
+    let Some(node) = link else { return };
+    // The ends matter only in a subtree that has an interval which starts at or before the key.
+    if *key < *node.first {
+        stab(&node.left, key, found);
+    } else if node.end_max.is_after(key) {
+        stab(&node.left, key, found);
         if node.end.is_after(key) {
             found.push(node.number);
         }

@@ -36,6 +36,16 @@ impl Keys {
             Keys::Range(first, End::Unbounded) => **first <= *key,
         }
     }
+
+    /// Returns the smallest range that covers two ranges.
+    pub(super) fn span(self, other: Keys) -> Keys {
+        match (self, other) {
+            (Keys::Range(first, end), Keys::Range(other_first, other_end)) => {
+                Keys::Range(first.min(other_first), end.max(other_end))
+            }
+            both => unreachable!("{both:?} are not two ranges"),
+        }
+    }
 }
 
 /// The watchers, by slot, that cover exactly the same keys.

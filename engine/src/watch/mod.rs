@@ -563,7 +563,7 @@ impl Watchers {
         stream.map_or(0, |stream| {
             // A canceled watcher keeps its record until its queued responses have been sent.
             let records = stream.watchers.len().max(stream.control_messages());
-            stream.key_bytes + records * WATCHER_BYTES + stream.queue_bytes()
+            stream.key_bytes + records * WATCHER_BYTES + stream.queue_bytes() + stream.sending_bytes
         })
     }
 

@@ -12,7 +12,7 @@
 //! - Watchers that resume together cost a small multiple of one pass, however many they are.
 //! - A watcher that arrives behind the sweep waits for the next one, so that arrivals cannot starve those ahead.
 //!
-//! A watcher leaves its pass when it has a full response, so a client that does not read holds up nobody.
+//! A watcher leaves its pass when it has a full response, so a client that does not read delays no other watcher.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,7 @@ use foldhash::HashMap;
 use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
+use super::keys::Keys;
 use super::search::{self, GapPolicy, SearchResult};
 use super::watcher::{BatchLimits, UnsyncedWatcher, WatcherTable};
 use super::{WATCHERS_PER_BUDGET_UNIT, Watchers};
@@ -27,9 +28,12 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::view::View;
 use crate::types::{Revision, Seq};
 
-/// The fewest and the most [skips](super::watcher::PendingEvents::skips) that a response may have. Between these
-/// bounds, the unsynced watchers divide [`Config::total_queued_max`](super::Config::total_queued_max) among them.
-const SKIPS: (usize, usize) = (8, 128);
+/// The fewest and the most [skips](super::watcher::PendingEvents::skips) of 16 bytes that a response may have.
+const SKIPS: (usize, usize) = (8, 512);
+
+/// The unsynced watchers divide this many skips for each item of
+/// [`Config::total_queued_max`](super::Config::total_queued_max) among them, within the bounds of [`SKIPS`].
+const SKIPS_PER_QUEUE_ITEM: usize = 4;
 
 /// The watchers that continue at the same record.
 #[derive(Debug)]
@@ -39,6 +43,8 @@ struct Pass {
     watchers: BTreeSet<(u32, u32)>,
     /// A lower bound of the watchers' [first revisions](UnsyncedWatcher::from).
     from: Revision,
+    /// A range that covers the keys of all watchers. Records outside it need no lookup in the key index.
+    keys: Keys,
 }
 
 /// All passes of one thread.
@@ -61,12 +67,12 @@ impl Passes {
         self.ids.get(&slot).map(|id| self.positions[id])
     }
 
-    /// Adds a watcher that continues at record `at` and has not been sent revision `from`.
-    pub(super) fn join(&mut self, (group, slot): (u32, u32), at: Seq, from: Revision) {
+    /// Adds a watcher of the range `keys` that continues at record `at` and has not been sent revision `from`.
+    pub(super) fn join(&mut self, (group, slot): (u32, u32), keys: Keys, at: Seq, from: Revision) {
         self.next_id += 1;
         let replaced = self.ids.insert(slot, self.next_id);
         assert_eq!(replaced, None, "the watcher in slot {slot} joined two passes");
-        self.insert(at, Pass { id: self.next_id, watchers: BTreeSet::from([(group, slot)]), from });
+        self.insert(at, Pass { id: self.next_id, watchers: BTreeSet::from([(group, slot)]), from, keys });
     }
 
     /// Removes a watcher from its pass, if it is in one.
@@ -78,10 +84,15 @@ impl Passes {
         self.insert(at, pass);
     }
 
+    /// Makes the sweep of the band of record `at` return to it, if it has gone further. `end` is the end of the history.
+    pub(super) fn rewind(&mut self, at: Seq, end: Seq) {
+        self.sweeps.entry(band(at, end)).and_modify(|reached| *reached = at.min(*reached));
+    }
+
     /// Returns the band of the pass at `at`, and the position of the pass that the sweep of this band moves next. `end`
     /// is the end of the history, and must be greater than `at`.
     fn next_in_band(&self, at: Seq, end: Seq) -> (u32, Seq) {
-        let band = (end.0 - at.0).ilog2();
+        let band = band(at, end);
         let newest = Seq(end.0 - (1 << band));
         let oldest = Seq(newest.0.saturating_sub((1 << band) - 1));
         let first_from = |from: Seq| self.by_position.range(from..).map(|(at, _)| *at).next();
@@ -106,7 +117,7 @@ impl Passes {
             }
             self.ids.extend(other.watchers.iter().map(|(_, slot)| (*slot, pass.id)));
             pass.watchers.extend(other.watchers);
-            pass.from = pass.from.min(other.from);
+            (pass.from, pass.keys) = (pass.from.min(other.from), pass.keys.span(other.keys));
         }
         if !pass.watchers.is_empty() {
             self.positions.insert(pass.id, at);
@@ -168,13 +179,18 @@ impl Watchers {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<Seq, CacheMiss> {
-        let skips_max = (self.config.total_queued_max / self.unsynced).clamp(SKIPS.0, SKIPS.1);
+        let skips_max =
+            (SKIPS_PER_QUEUE_ITEM * self.config.total_queued_max / self.unsynced).clamp(SKIPS.0, SKIPS.1);
         let limits =
             BatchLimits { revisions_max: self.config.batch_revisions_max, skips_max: Some(skips_max) };
         let (records, mut full) = ((at, Seq(end.0 - 1)), Vec::new());
         let result =
             search::find_record(view.history, records, GapPolicy::Skip, budget, |record, budget| {
-                self.index.stab_ranges(record.key(), &mut self.groups);
+                let key = record.key();
+                if !pass.keys.contains(key) {
+                    return false;
+                }
+                self.index.stab_ranges(key, &mut self.groups);
                 let mut visited = self.groups.len() as u32;
                 for &group in &self.groups {
                     for &(_, slot) in pass.watchers.range((group, 0)..=(group, u32::MAX)) {
@@ -199,6 +215,11 @@ impl Watchers {
             SearchResult::Gap => unreachable!("this search skips gaps"),
         })
     }
+}
+
+/// Returns the band of record `at`, which is before `end`. Band `n` begins fewer than 2<sup>n + 1</sup> records from there.
+fn band(at: Seq, end: Seq) -> u32 {
+    (end.0 - at.0).ilog2()
 }
 
 fn unsynced(table: &mut WatcherTable, slot: u32) -> &mut UnsyncedWatcher {

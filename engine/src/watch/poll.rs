@@ -131,6 +131,7 @@ impl Watchers {
         budget: &mut Budget,
     ) -> Result<Poll, CacheMiss> {
         self.stream(id.0).sending = None;
+        self.stream(id.0).sending_bytes = 0;
         loop {
             let first = self.stream(id.0).alternate().then(|| self.poll_unsynced(id.0, view, budget));
             // Serve the queue unless an unsynced watcher made progress. In particular, a cache miss or an
@@ -272,7 +273,7 @@ impl Watchers {
         let watcher = self.table.get_mut(slot);
         watcher.had_events = true;
         let keys: Option<Keys> = (first != last).then(|| self.index.keys(watcher.membership).clone());
-        let options = watcher.options;
+        let (options, skip_bytes) = (watcher.options, size_of_val(&skips[..]));
         let events = Events {
             keys,
             filter: options.filter,
@@ -285,6 +286,7 @@ impl Watchers {
         };
         let (stream, id) = (watcher.stream, watcher.id);
         self.stream(stream).sending = Some(from);
+        self.stream(stream).sending_bytes = skip_bytes;
         Message::Events(Batch { id, revision: header, fragment: options.fragment, events })
     }
 
@@ -347,9 +349,7 @@ impl Watchers {
             if matches!(self.index.keys(membership), Keys::One(_)) {
                 self.search_key(slot, at, view, budget)?;
             } else if self.passes.position(slot).is_none() {
-                let from = self.unsynced_mut(slot).from;
-                self.passes.join((membership.group, slot), at, from);
-                self.stream(stream).has_joined = true;
+                self.join_pass(slot, at);
                 self.stream(stream).unsynced.rotate();
                 budget.spend();
                 return Ok(CatchUpStep::Continue);
@@ -362,13 +362,29 @@ impl Watchers {
         }
         let at = self.locate(slot, view)?;
         if let Some(following) = self.unsynced_mut(slot).following() {
-            return Ok(CatchUpStep::Message(self.emit_pending(slot, following, at, view)));
+            let revisions = self.unsynced_mut(slot).found.as_ref().map_or(0, |found| found.revisions);
+            let message = self.emit_pending(slot, following, at, view);
+            if revisions < self.config.batch_revisions_max {
+                // The events are far apart. If the watcher waited for the next sweep after each response, every sweep
+                // would serve only a few watchers.
+                self.join_pass(slot, at);
+                self.passes.rewind(at, self.matched_end().seq);
+            }
+            return Ok(CatchUpStep::Message(message));
         }
         if at <= self.complete.seq {
             return Ok(CatchUpStep::More);
         }
         self.passes.leave((membership.group, slot));
         self.reach_end(slot, view)
+    }
+
+    /// Makes the watcher of a range in `slot` join the pass at record `at`.
+    fn join_pass(&mut self, slot: u32, at: Seq) {
+        let Watcher { stream, membership, .. } = *self.table.get(slot);
+        let (keys, from) = (self.index.keys(membership).clone(), self.unsynced_mut(slot).from);
+        self.passes.join((membership.group, slot), keys, at, from);
+        self.stream(stream).has_joined = true;
     }
 
     /// Collects the events of a watcher of a single key from record `at` on, and moves its position.

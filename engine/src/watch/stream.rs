@@ -53,6 +53,8 @@ pub(super) struct Stream {
     pub starts: BTreeSet<(Revision, u32)>,
     /// The first revision of the response that is being sent. It must not be reclaimed.
     pub sending: Option<Revision>,
+    /// The heap memory of that response, in bytes.
+    pub sending_bytes: usize,
     /// Whether the stream is in the list of ready streams.
     pub ready: bool,
     /// The revisions of the oldest and of the latest deferred progress request.
@@ -82,6 +84,7 @@ impl Stream {
             has_joined: false,
             starts: BTreeSet::new(),
             sending: None,
+            sending_bytes: 0,
             ready: false,
             requested_progress: None,
             progress_at,

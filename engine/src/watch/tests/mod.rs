@@ -400,7 +400,7 @@ proptest! {
 
     #[test]
     fn long_responses_skip_only_the_records_between_their_events(seed: u64, queue_max in 1..5usize) {
-        run(seed, 1500, Config { total_queued_max: 8, ..config(queue_max, 1000) });
+        run(seed, 1500, Config { total_queued_max: 2, ..config(queue_max, 1000) });
     }
 
     #[test]

@@ -75,6 +75,7 @@ impl Clients {
 #[test]
 fn work_of_resuming_watchers_does_not_grow_with_their_number() {
     const WRITES: u16 = 30_000;
+    // Twenty watchers that each read the history alone would examine it ten times, and then again to encode it.
     for (count, streams) in [(20, 1), (20, 20), (200, 1), (200, 50), (200, 200)] {
         // Either each watcher has one event at the end, or all writes are divided among the watchers.
         for first_watched in [WRITES - count, 0] {
