@@ -24,6 +24,9 @@ pub(crate) struct SendState {
     pub is_queued: bool,
     /// Whether the call can do nothing until a load has completed.
     pub is_loading: bool,
+    /// Whether the call's last turn only started a load, so that its next turn comes first. Otherwise the loads of the
+    /// calls ahead of it could evict its data every time, and none of them would ever continue.
+    pub is_owed_turn: bool,
 }
 
 /// The remaining budget of a call's turn.

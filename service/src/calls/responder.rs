@@ -233,7 +233,8 @@ impl Responder {
                 self.run_turn(call_key, task, Turn { budget: Budget(steps), capacity }, open, server, store)?;
             } else {
                 state.is_queued = true;
-                self.queue(task).push(server.client(call), call_key);
+                let push = if state.is_owed_turn { FairQueue::push_first } else { FairQueue::push };
+                push(self.queue(task), server.client(call), call_key);
             }
         }
         Ok(())
@@ -287,6 +288,7 @@ impl Responder {
         store.scheduler().charge_bytes(task, bytes);
         if let Some((state, _)) = send_state(&mut open.calls, call_key) {
             state.is_loading = matches!(end, TurnEnd::Miss(_));
+            state.is_owed_turn = loaded_bytes > 0 && steps == 0 && produced == 0 && !state.is_owed_turn;
             let used = state.used.saturating_add(steps + (bytes / BYTES_PER_UNIT) as u32);
             state.used = if matches!(end, TurnEnd::Drained) { 0 } else { used };
         }

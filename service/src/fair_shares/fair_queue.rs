@@ -90,6 +90,15 @@ impl<T> FairQueue<T> {
         self.queue_for_new_item(client).push_front(item);
     }
 
+    /// Adds an item that is removed before all others. This is only for a queue whose clients are never charged.
+    pub fn push_first(&mut self, client: ClientId, item: T) {
+        assert!(!self.has_debts(), "a turn cannot overtake those of clients that owe less");
+        self.push_front(client, item);
+        let position = self.order.iter().rposition(|&(_, other)| other == client);
+        let turn = position.and_then(|position| self.order.remove(position));
+        self.order.push_front(turn.expect("every client with a queue has a turn"));
+    }
+
     /// Removes the oldest item of the current client, and ends that client's turn.
     pub fn pop(&mut self) -> Option<T> {
         let client = self.current()?;

@@ -3,19 +3,19 @@
 //!
 //! The work is the scheduler's units for foreground and bulk tasks, plus the bytes that are read from the history. The
 //! larger store exceeds the cache of cold records and the longest list of records that a response keeps. The other
-//! caches are configured to be small.
+//! caches are configured to be small. Each shape begins after a restart, so it gains nothing from the previous one.
 
 use net::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::*;
 
-const KEY_COUNTS: [usize; 2] = [2_500, 20_000];
+const KEY_COUNTS: [usize; 2] = [1_000, 20_000];
 const VALUE_BYTES: usize = 1800;
 const KEYS_PER_TXN: usize = 50;
 
-/// The factor by which the work may outgrow the store, because more of it misses the caches. Quadratic work outgrows it
-/// by the ratio of the [`KEY_COUNTS`].
-const EXCESS_MAX: u64 = 2;
+/// The factor by which the work may outgrow the store, because what exceeds a cache is read more than once. Quadratic
+/// work outgrows it by the ratio of the [`KEY_COUNTS`].
+const EXCESS_MAX: u64 = 5;
 
 /// A member whose `keys` keys under `k` have each been written twice, in different orders.
 struct Store {
@@ -26,13 +26,25 @@ struct Store {
     old: i64,
 }
 
+fn configure(is_in_memory: bool) -> impl FnOnce(&mut engine::replica::Config) {
+    move |config| {
+        config.history.chunk_bytes = 16 << 10;
+        config.history.cache_bytes = 64 << 10;
+        config.history.mapped_bytes = if is_in_memory { 1 << 30 } else { 0 };
+    }
+}
+
 impl Store {
+    /// Empties all caches.
+    fn restart(self, is_in_memory: bool) -> Store {
+        let mut node = self.node.restart(configure(is_in_memory));
+        let client = node.connect(1 << 20);
+        node.open_connection_window(client);
+        Store { node, client, ..self }
+    }
+
     fn new(keys: usize, is_in_memory: bool) -> Store {
-        let mut node = Node::with(|config| {
-            config.history.chunk_bytes = 16 << 10;
-            config.history.cache_bytes = 64 << 10;
-            config.history.mapped_bytes = if is_in_memory { 1 << 30 } else { 0 };
-        });
+        let mut node = Node::with(configure(is_in_memory));
         let client = node.connect(1 << 20);
         node.open_connection_window(client);
         let mut store = Store { node, client, keys, old: 0 };
@@ -182,6 +194,7 @@ fn check_growth(is_in_memory: bool) {
     let mut failures = Vec::new();
     for (shapes, growth) in [(&CONSTANT[..], 1), (&LINEAR[..], (KEY_COUNTS[1] / KEY_COUNTS[0]) as u64)] {
         for (name, shape) in shapes {
+            stores = stores.map(|store| store.restart(is_in_memory));
             let [small, large] = stores.each_mut().map(|store| {
                 store.take_work();
                 assert!(shape(store), "{name}: wrong result with {} keys", store.keys);
@@ -197,7 +210,7 @@ fn check_growth(is_in_memory: bool) {
 }
 
 #[test]
-fn work_of_reads_and_watches_follows_the_size_of_a_store_in_memory() {
+fn work_of_reads_and_watches_follows_the_size_of_a_store_that_fits_in_memory() {
     check_growth(true);
 }
 

@@ -529,6 +529,11 @@ impl History {
             CacheMiss::Table(first) => LoadRequest::Table(first),
             CacheMiss::Run(first) => {
                 self.read_ahead_after(first);
+                // One reader misses a chunk once, but watchers that resume together come back to it many times.
+                if let Some(first) = self.chunk_to_map(first, 0) {
+                    self.records.cold.enqueue_mapping(first, true);
+                    return LoadRequest::Mapping(first);
+                }
                 LoadRequest::Run(first)
             }
             CacheMiss::Chunk(first) => LoadRequest::Chunk(first),
