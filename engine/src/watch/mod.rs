@@ -546,7 +546,7 @@ impl Watchers {
                 WatcherState::Unsynced(unsynced) => Some(unsynced.from),
                 WatcherState::Synced | WatcherState::Removed => None,
             });
-            unsynced.chain(stream.sending).chain(stream.first_event_revision()).min()
+            unsynced.chain(stream.sending.map(|(first, _)| first)).chain(stream.first_event_revision()).min()
         });
         let unmatched = (self.synced + self.unsynced > 0).then(|| self.complete.revision.next());
         let oldest = needed.chain(unmatched).min()?;
@@ -563,7 +563,8 @@ impl Watchers {
         stream.map_or(0, |stream| {
             // A canceled watcher keeps its record until its queued responses have been sent.
             let records = stream.watchers.len().max(stream.control_messages());
-            stream.key_bytes + records * WATCHER_BYTES + stream.queue_bytes() + stream.sending_bytes
+            let sending_bytes = stream.sending.map_or(0, |(_, bytes)| bytes);
+            stream.key_bytes + records * WATCHER_BYTES + stream.queue_bytes() + sending_bytes
         })
     }
 

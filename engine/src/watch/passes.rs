@@ -22,7 +22,7 @@ use storage::sched::Budget;
 
 use super::keys::Keys;
 use super::search::{self, GapPolicy, SearchResult};
-use super::watcher::{BatchLimits, UnsyncedWatcher, WatcherTable};
+use super::watcher::BatchLimits;
 use super::{WATCHERS_PER_BUDGET_UNIT, Watchers};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::View;
@@ -41,7 +41,7 @@ struct Pass {
     id: u64,
     /// The group in the key index and the slot of each watcher.
     watchers: BTreeSet<(u32, u32)>,
-    /// A lower bound of the watchers' [first revisions](UnsyncedWatcher::from).
+    /// A lower bound of the watchers' [first revisions](super::watcher::UnsyncedWatcher::from).
     from: Revision,
     /// A range that covers the keys of all watchers. Records outside it need no lookup in the key index.
     keys: Keys,
@@ -145,7 +145,7 @@ impl Watchers {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<(), CacheMiss> {
-        let end = Seq(self.complete.seq.0 + 1);
+        let end = self.matched_end().seq;
         while budget.0 > 0
             && let Some(own) = self.passes.position(slot).filter(|own| *own < end)
         {
@@ -155,7 +155,7 @@ impl Watchers {
                 // Moving on would hide the loss. The watchers that have lost nothing join again in their own turns.
                 for (_, slot) in pass.watchers {
                     self.passes.ids.remove(&slot);
-                    unsynced(&mut self.table, slot).at = Some(at);
+                    self.table.unsynced_mut(slot).at = Some(at);
                 }
                 continue;
             }
@@ -196,7 +196,7 @@ impl Watchers {
                     for &(_, slot) in pass.watchers.range((group, 0)..=(group, u32::MAX)) {
                         visited += 1;
                         let is_wanted = self.table.get_mut(slot).options.filter.keeps(record);
-                        if is_wanted && !unsynced(&mut self.table, slot).collect(record, limits) {
+                        if is_wanted && !self.table.unsynced_mut(slot).collect(record, limits) {
                             full.push((group, slot));
                         }
                     }
@@ -220,8 +220,4 @@ impl Watchers {
 /// Returns the band of record `at`, which is before `end`. Band `n` begins fewer than 2<sup>n + 1</sup> records from there.
 fn band(at: Seq, end: Seq) -> u32 {
     (end.0 - at.0).ilog2()
-}
-
-fn unsynced(table: &mut WatcherTable, slot: u32) -> &mut UnsyncedWatcher {
-    table.get_mut(slot).unsynced_mut().expect("only unsynced watchers are in a pass")
 }

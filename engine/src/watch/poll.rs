@@ -12,7 +12,7 @@ use storage::sched::Budget;
 use super::keys::Keys;
 use super::search::{self, Events, GapPolicy, SearchResult};
 use super::stream::QueueItem;
-use super::watcher::{BatchLimits, PendingEvents, UnsyncedWatcher, Watcher, WatcherState};
+use super::watcher::{BatchLimits, PendingEvents, Watcher, WatcherState};
 use super::{ALL_WATCHERS_ID, CreateError, Filter, StreamId, Watchers};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::prefetch::Prefetch;
@@ -131,7 +131,6 @@ impl Watchers {
         budget: &mut Budget,
     ) -> Result<Poll, CacheMiss> {
         self.stream(id.0).sending = None;
-        self.stream(id.0).sending_bytes = 0;
         loop {
             let first = self.stream(id.0).alternate().then(|| self.poll_unsynced(id.0, view, budget));
             // Serve the queue unless an unsynced watcher made progress. In particular, a cache miss or an
@@ -285,8 +284,7 @@ impl Watchers {
             starts_uncompacted: from >= view.compacted,
         };
         let (stream, id) = (watcher.stream, watcher.id);
-        self.stream(stream).sending = Some(from);
-        self.stream(stream).sending_bytes = skip_bytes;
+        self.stream(stream).sending = Some((from, skip_bytes));
         Message::Events(Batch { id, revision: header, fragment: options.fragment, events })
     }
 
@@ -306,7 +304,7 @@ impl Watchers {
             return Ok(CatchUpStep::More);
         }
         let start = self.locate(slot, view)?;
-        let unsynced = self.unsynced_mut(slot);
+        let unsynced = self.table.unsynced_mut(slot);
         let (first, from) = (unsynced.found.as_ref().map_or(start, |found| found.first), unsynced.from);
         if self.is_lost(first, from, view) {
             return Ok(CatchUpStep::Message(self.cancel_compacted(slot, view)));
@@ -319,15 +317,11 @@ impl Watchers {
         Ok(step)
     }
 
-    fn unsynced_mut(&mut self, slot: u32) -> &mut UnsyncedWatcher {
-        self.table.get_mut(slot).unsynced_mut().expect("the watcher is unsynced")
-    }
-
     /// Returns the record at which an unsynced watcher continues. It is taken from the watcher's pass if there is one,
     /// and is looked up from the watcher's revision if it is not known yet.
     fn locate<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<Seq, CacheMiss> {
         let shared = self.passes.position(slot);
-        let unsynced = self.unsynced_mut(slot);
+        let unsynced = self.table.unsynced_mut(slot);
         let at = match shared.or(unsynced.at) {
             Some(at) => at,
             None => Seq(view.history.last_seq_at(Revision(unsynced.from.0 - 1))?.0 + 1),
@@ -345,7 +339,7 @@ impl Watchers {
         budget: &mut Budget,
     ) -> Result<CatchUpStep, CacheMiss> {
         let Watcher { stream, membership, .. } = *self.table.get(slot);
-        if at <= self.complete.seq && self.unsynced_mut(slot).following().is_none() {
+        if at <= self.complete.seq && self.table.unsynced_mut(slot).following().is_none() {
             if matches!(self.index.keys(membership), Keys::One(_)) {
                 self.search_key(slot, at, view, budget)?;
             } else if self.passes.position(slot).is_none() {
@@ -361,8 +355,8 @@ impl Watchers {
             }
         }
         let at = self.locate(slot, view)?;
-        if let Some(following) = self.unsynced_mut(slot).following() {
-            let revisions = self.unsynced_mut(slot).found.as_ref().map_or(0, |found| found.revisions);
+        if let Some(following) = self.table.unsynced_mut(slot).following() {
+            let revisions = self.table.unsynced_mut(slot).found.as_ref().map_or(0, |found| found.revisions);
             let message = self.emit_pending(slot, following, at, view);
             if revisions < self.config.batch_revisions_max {
                 // The events are far apart. If the watcher waited for the next sweep after each response, every sweep
@@ -382,7 +376,7 @@ impl Watchers {
     /// Makes the watcher of a range in `slot` join the pass at record `at`.
     fn join_pass(&mut self, slot: u32, at: Seq) {
         let Watcher { stream, membership, .. } = *self.table.get(slot);
-        let (keys, from) = (self.index.keys(membership).clone(), self.unsynced_mut(slot).from);
+        let (keys, from) = (self.index.keys(membership).clone(), self.table.unsynced_mut(slot).from);
         self.passes.join((membership.group, slot), keys, at, from);
         self.stream(stream).has_joined = true;
     }
@@ -438,7 +432,7 @@ impl Watchers {
     fn reach_end<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<CatchUpStep, CacheMiss> {
         let (complete, is_at_revision_boundary) = (self.complete, self.matched == self.complete.seq);
         let stream = self.table.get(slot).stream;
-        let unsynced = self.unsynced_mut(slot);
+        let unsynced = self.table.unsynced_mut(slot);
         let has_events = unsynced.found.is_some();
         let next = Seq(complete.seq.0 + 1);
         if has_events {

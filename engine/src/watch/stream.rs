@@ -51,10 +51,9 @@ pub(super) struct Stream {
     pub has_joined: bool,
     /// The start revisions and slots of the watchers that were created with a start revision.
     pub starts: BTreeSet<(Revision, u32)>,
-    /// The first revision of the response that is being sent. It must not be reclaimed.
-    pub sending: Option<Revision>,
-    /// The heap memory of that response, in bytes.
-    pub sending_bytes: usize,
+    /// The first revision of the response that is being sent, which must not be reclaimed, and the heap memory of that
+    /// response in bytes.
+    pub sending: Option<(Revision, usize)>,
     /// Whether the stream is in the list of ready streams.
     pub ready: bool,
     /// The revisions of the oldest and of the latest deferred progress request.
@@ -84,7 +83,6 @@ impl Stream {
             has_joined: false,
             starts: BTreeSet::new(),
             sending: None,
-            sending_bytes: 0,
             ready: false,
             requested_progress: None,
             progress_at,

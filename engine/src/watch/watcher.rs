@@ -206,6 +206,11 @@ impl WatcherTable {
         self.slots[slot as usize].as_mut().expect("a referenced slot is occupied")
     }
 
+    /// Returns the position of the unsynced watcher in `slot`, for modification.
+    pub(super) fn unsynced_mut(&mut self, slot: u32) -> &mut UnsyncedWatcher {
+        self.get_mut(slot).unsynced_mut().expect("the watcher is unsynced")
+    }
+
     /// Returns the watcher in an occupied slot.
     pub(super) fn get(&self, slot: u32) -> &Watcher {
         crate::steps::count();
