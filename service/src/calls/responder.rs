@@ -280,8 +280,7 @@ impl Responder {
                 server.finish(call_key.call, status);
             }
         }
-        // A snapshot has already paid for its bytes from the budget.
-        let produced = if task == Task::ClientSnapshot { 0 } else { server.output_position() - before };
+        let produced = server.output_position() - before;
         let overhead = if needs_send { SYSTEM_CALL_BYTES } else { TURN_UNITS as usize * BYTES_PER_UNIT };
         let (steps, bytes) = (granted - turn.budget.0, produced + loaded_bytes + overhead);
         store.scheduler().charge(task, steps);

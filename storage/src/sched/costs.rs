@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::policy::{Task, UNIT_NANOS};
+use super::policy::{QUANTUM, Task, UNIT_NANOS};
 
 /// The cost factor of a task whose estimates are right.
 const ONE: u32 = 256;
@@ -21,8 +21,12 @@ const SAMPLE_UNITS_MIN: u32 = 256;
 /// A sample counts as at most this many times its charged time, because the thread may have been preempted.
 const RATIO_MAX: f32 = 4.0;
 
-/// The weight of one sample.
+/// The weight of a sample of one [`QUANTUM`]. The weight grows with the size of a sample, so that the charged and the
+/// measured times agree in their sums, even if a task alternates between cheap and expensive slices.
 const GAIN: f32 = 0.125;
+
+/// The size in quanta from which all samples have the same weight.
+const SAMPLE_QUANTA_MAX: f32 = 3.0;
 
 /// The cost factors of all tasks, and the sample that is being taken.
 #[derive(Debug)]
@@ -78,9 +82,10 @@ impl Costs {
             return;
         }
         let ratio = (elapsed.as_nanos() as f32 / (total * UNIT_NANOS as f32)).min(RATIO_MAX);
+        let gain = GAIN * (total / QUANTUM as f32).min(SAMPLE_QUANTA_MAX);
         for task in calibrated() {
             let (factor, weight) = (&mut self.factors[task as usize], sample[task as usize] as f32 / total);
-            let moved = *factor as f32 * (1.0 + GAIN * weight * (ratio - 1.0));
+            let moved = *factor as f32 * (1.0 + gain * weight * (ratio - 1.0));
             *factor = (moved.round() as u32).clamp(FACTOR_MIN, FACTOR_MAX);
         }
     }

@@ -93,6 +93,32 @@ fn measured_time_keeps_a_task_to_its_share_however_wrong_its_estimates_are() {
     }
 }
 
+/// A snapshot collects rows in several cheap slices, and then computes the digest of a whole message in one.
+#[test]
+fn task_with_cheap_and_expensive_slices_gets_its_share_of_the_time() {
+    let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    let (mut now, mut busy, mut steps_done) = (start, Duration::ZERO, 0);
+    while now < start + Duration::from_secs(2) {
+        scheduler.begin(now, 1);
+        scheduler.set_backlog(Task::ClientSnapshot, true);
+        assert!(scheduler.begin_sample());
+        let steps = scheduler.grant(Task::ClientSnapshot).0.min(64 - steps_done);
+        scheduler.charge(Task::ClientSnapshot, steps);
+        let mut took = Duration::from_nanos(500) * steps;
+        steps_done = (steps_done + steps) % 64;
+        if steps > 0 && steps_done == 0 {
+            scheduler.charge_bytes(Task::ClientSnapshot, 32 << 10);
+            took += Duration::from_micros(400);
+        }
+        scheduler.end_sample(took);
+        (now, busy) = (now + took + SHORT, busy + took);
+        if let Wakeup::At(at) = scheduler.next_wakeup() {
+            now = now.max(at);
+        }
+    }
+    assert!((400..=550).contains(&busy.as_millis()), "{busy:?}");
+}
+
 #[test]
 fn time_of_other_work_is_not_attributed_to_a_task() {
     let disturbances: [fn(&mut Scheduler, Instant); 3] = [

@@ -122,7 +122,6 @@ impl Snapshot {
         );
         self.image.consume(chunk.len());
         self.remaining -= chunk.len() as u64;
-        budget.charge(chunk.len());
         Ok(SnapshotStep::Message(self.message(chunk)))
     }
 
