@@ -273,6 +273,8 @@ impl Responder {
                     .wait_for_load(call_key, server.client(call_key.call), |id| store.fetch(miss, id))?
                 {
                     loaded_bytes = SYSTEM_CALL_BYTES + prefetch(call_key, open, store)?;
+                    // The loads take their time later, so this turn says nothing about the cost of sending.
+                    store.scheduler().discard_sample();
                 }
             }
             TurnEnd::Finished(status) => {

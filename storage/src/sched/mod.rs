@@ -195,8 +195,7 @@ impl Scheduler {
     /// a message or a load.
     ///
     /// The part that exceeds the grant does not count towards this iteration. A limited class repays it
-    /// before it runs again. Work that could not wait while its class was paused is not repaid, because a
-    /// steady supply of such work would pause the other tasks of the class for ever.
+    /// before it runs again.
     pub fn charge_bytes(&mut self, task: Task, bytes: usize) {
         let units = self.costs.correct(task, bytes.div_ceil(BYTES_PER_UNIT) as u64);
         self.record(task, units, units.min(self.available(task)));
@@ -364,9 +363,7 @@ impl Scheduler {
         let (state, task_used) =
             (&mut self.classes[task.class() as usize], &mut self.task_used[task as usize]);
         let unused_assist = (-*task_used).max(0) as u64;
-        if state.granted > 0 {
-            state.tokens.spend(u64::from(units).saturating_sub(unused_assist));
-        }
+        state.tokens.spend(u64::from(units).saturating_sub(unused_assist));
         state.used = state.used.saturating_add(counted);
         state.unreported += u64::from(units);
         *task_used += i64::from(counted);

@@ -172,7 +172,7 @@ impl Policy {
         shares: [
             // Idle                          Light                         Heavy
             [at_least(5000, 16384, 65536), at_least(0, 4096, 4096),   at_least(5000, 16384, 65536)], // Foreground
-            [at_least(3000, 4096, 16384),  limited(3000, 1024, 1024), at_least(5000, 4096, 65536)],  // Bulk
+            [at_least(3000, 4096, 16384),  at_least(0, 1024, 1024),   at_least(5000, 4096, 65536)],  // Bulk
             [at_least(0, 8192, 8192),      limited(2500, 1024, 1024), at_least(0, 8192, 8192)],      // Recovery
             [at_least(2500, 2048, 8192),   limited(2500, 1024, 1024), limited(2500, 1024, 16384)],   // Maintenance
         ],

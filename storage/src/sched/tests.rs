@@ -148,8 +148,16 @@ fn background_work_takes_the_whole_thread_when_there_are_no_writes() {
 fn background_work_gets_exactly_its_rate_beside_a_lone_writer_even_if_the_write_is_stuck() {
     let patterns: [fn(Duration) -> usize; 2] = [|at| usize::from(at.as_millis() % 5 == 0), |_| 1];
     for writes in patterns {
-        assert_eq!(run(Policy::DEFAULT, &[Task::Stream], SHORT, writes), [30]);
+        assert_eq!(run(Policy::DEFAULT, &[Task::RaftSnapshot], SHORT, writes), [25]);
         assert_eq!(run(Policy::DEFAULT, &[Task::Reclaim], SHORT, writes), [25]);
+    }
+}
+
+/// Regression test: beside a few writes, lists were limited to 30 % of the thread, and queued while it slept.
+#[test]
+fn work_that_clients_wait_for_never_lets_the_thread_sleep() {
+    for (task, writes) in [(Task::Stream, 1), (Task::Scan, 1), (Task::Stream, 500)] {
+        assert!(run(Policy::DEFAULT, &[task], SHORT, |_| writes)[0] >= 99, "{task:?} beside {writes} writes");
     }
 }
 
@@ -157,29 +165,15 @@ fn background_work_gets_exactly_its_rate_beside_a_lone_writer_even_if_the_write_
 fn limited_class_waits_for_a_pending_write_and_continues_when_it_completes() {
     let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
     scheduler.begin(start, 1);
-    scheduler.charge_bytes(Task::Stream, 12_000 * BYTES_PER_UNIT);
+    scheduler.charge_bytes(Task::Scrub, 10_000 * BYTES_PER_UNIT);
     scheduler.begin(start + Duration::from_millis(1), 1);
-    scheduler.set_backlog(Task::Stream, true);
-    assert_eq!((scheduler.grant(Task::Stream), scheduler.grant(Task::Apply)), (Budget(0), Budget(4096)));
+    scheduler.set_backlog(Task::Scrub, true);
+    assert_eq!((scheduler.grant(Task::Scrub), scheduler.grant(Task::Apply)), (Budget(0), Budget(4096)));
     assert_eq!(scheduler.next_wakeup(), Wakeup::At(start + Duration::from_millis(2) + PAUSE_MIN));
     scheduler.set_pending_writes(0);
     assert_eq!(scheduler.next_wakeup(), Wakeup::Now);
     scheduler.begin(start + Duration::from_millis(1), 0);
-    assert_eq!(scheduler.grant(Task::Stream), Budget(1024));
-}
-
-#[test]
-fn work_that_is_done_without_a_grant_does_not_starve_its_class() {
-    let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
-    let mut slices = 0;
-    for iteration in 0..2000 {
-        scheduler.begin(start + Duration::from_micros(500) * iteration, 1);
-        slices += u32::from(scheduler.run(Task::Scan, |budget| std::mem::take(&mut budget.0)) > 0);
-        // The event loop sends to one socket that has become writable in every iteration.
-        scheduler.charge_bytes(Task::Stream, 256 << 10);
-        scheduler.set_backlog(Task::Scan, true);
-    }
-    assert!(slices > 500, "the scan ran only {slices} times");
+    assert_eq!(scheduler.grant(Task::Scrub), Budget(1024));
 }
 
 /// Regression test: under saturation, 235 of 280 clients waited for list pages while the others ran unhindered.
