@@ -5,11 +5,11 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::rand::{self, SystemRandom};
 use bytes::Bytes;
 use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::read::{self, Database};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use ring::rand::{self, SystemRandom};
 
 use crate::codec::BUFFER_BYTES;
 use crate::error::Error;

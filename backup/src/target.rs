@@ -102,9 +102,6 @@ impl Target {
                 return Ok(Target::new(name, store, Path::default(), Kind::Directory(path)));
             }
         };
-        // The call fails only if a provider is already installed.
-        #[expect(deprecated, reason = "the server uses the same provider; see `net::tls`")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
         // The default is to retry for three minutes, during which nothing would be logged.
         let retry =
             RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };

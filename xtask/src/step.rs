@@ -39,8 +39,8 @@ impl Step {
     /// Returns the command, which does not inherit the variables `hidden` from this process.
     pub(crate) fn command(&self, hidden: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        // `cargo run` describes the xtask package in these variables. Some build scripts, such as that of
-        // `ring`, watch them, so passing them on would rebuild crates that a plain cargo command has built.
+        // `cargo run` describes the xtask package in these variables. Some build scripts
+        // watch them, so passing them on would rebuild crates that a plain cargo command has built.
         let describes_xtask =
             |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
         for (name, _) in std::env::vars_os() {

@@ -11,9 +11,8 @@ use rustls::{CertificateError, ClientConfig, ClientConnection, DigitallySignedSt
 
 use super::certificate::Purpose;
 use super::crl::Crl;
-use super::ecdsa::ALGORITHMS;
 use super::names::CertNames;
-use super::protocol::Protocol;
+use super::protocol::{ALGORITHMS, Protocol};
 use super::trust::{self, TrustStore};
 use super::verifier::{AllowedNames, CertError};
 

@@ -8,7 +8,6 @@ use rustls::sign::CertifiedKey;
 use x509_cert::der::{Decode, Encode};
 
 use super::certificate::X509;
-use super::ecdsa::P521Key;
 use super::protocol::Protocol;
 use super::rejection::Rejection;
 use super::trust::TrustStore;
@@ -64,9 +63,8 @@ pub fn parse_key_pair(
         pem::Error::NoItemsFound => KeyPairError::NoKey,
         error => KeyPairError::KeyPem(error),
     })?;
-    let key = P521Key::parse(&key)
-        .or_else(|| protocol.provider.key_provider.load_private_key(key).ok())
-        .ok_or(KeyPairError::UnsupportedKey)?;
+    let key =
+        protocol.provider.key_provider.load_private_key(key).map_err(|_| KeyPairError::UnsupportedKey)?;
     match key.public_key() {
         Some(public) if public.as_ref() != certificate_public_key => Err(KeyPairError::Mismatch),
         _ => Ok(Arc::new(CertifiedKey::new(chain, key))),
@@ -107,7 +105,7 @@ fn parse_certificates(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>
     CertificateDer::pem_slice_iter(certificates).collect()
 }
 
-const UNSUPPORTED_KEY: &str = "tls: unsupported private key type; use RSA (2048, 3072 or 4096 bits), \
+const UNSUPPORTED_KEY: &str = "tls: unsupported private key type; use RSA (2048 to 8192 bits), \
     ECDSA (P-256, P-384 or P-521) or Ed25519";
 
 #[cfg(test)]

@@ -10,8 +10,7 @@
 //! client certificates. [`server`] and [`client`] combine these into configurations for accepting and opening
 //! connections. [`own_chain`] applies the same rules to a member's own certificates.
 //!
-//! The cryptography provider is `ring`, because it builds in seconds and needs only a C compiler. As a
-//! result, post-quantum key exchange is not supported, and `ecdsa` has to add P-521 and SHA-512.
+//! The cryptography provider is `aws-lc-rs`, which has the post-quantum key exchange that etcd negotiates.
 //!
 //! Session resumption is disabled, because a resumed session would not be checked against the current CAs and
 //! revocation list. etcd's Go clients do not use resumption.
@@ -19,7 +18,6 @@
 mod certificate;
 pub mod client;
 pub mod crl;
-mod ecdsa;
 pub mod expiry;
 pub mod identity;
 mod limits;

@@ -1,17 +1,26 @@
 //! Selects TLS versions and cipher suites by their Go names (`tlsutil/cipher_suites.go` and
 //! `tlsutil/versions.go` in etcd's source).
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::aws_lc_rs::{self, kx_group};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, WebPkiSupportedAlgorithms};
 use rustls::version::{TLS12, TLS13};
-use rustls::{NamedGroup, ProtocolVersion, SupportedProtocolVersion};
+use rustls::{ProtocolVersion, SupportedProtocolVersion};
 
-use super::ecdsa::ALGORITHMS;
+/// The signature algorithms that are accepted in certificates and handshakes.
+pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
+    LazyLock::new(|| aws_lc_rs::default_provider().signature_verification_algorithms);
 
-/// The key exchange groups for which `ring` has optimized code. It computes P-384 with generic big numbers, which
-/// takes longer than all the rest of a handshake.
-pub(super) const FAST_GROUPS: [NamedGroup; 2] = [NamedGroup::X25519, NamedGroup::secp256r1];
+/// The key exchange groups. As a client, Kontiki sends a key share for the first one and for its classical half.
+static GROUPS: [&dyn SupportedKxGroup; 6] = [
+    kx_group::X25519MLKEM768,
+    kx_group::SECP256R1MLKEM768,
+    kx_group::SECP384R1MLKEM1024,
+    kx_group::X25519,
+    kx_group::SECP256R1,
+    kx_group::SECP384R1,
+];
 
 /// The enabled TLS versions, and the cryptography provider with the enabled cipher suites.
 #[derive(Clone, Debug)]
@@ -53,11 +62,11 @@ impl Protocol {
     /// Returns etcd's error text for an unknown suite name. Also fails if no enabled version has a supported
     /// suite.
     pub fn new(options: &TlsOptions) -> Result<(Protocol, Vec<String>), SuiteError> {
-        #[expect(deprecated, reason = "the replacement takes minutes to build; see the `tls` module")]
-        let mut provider = ring::default_provider();
-        provider.signature_verification_algorithms = *ALGORITHMS;
-        // A client sends its key share for the first group.
-        provider.kx_groups.sort_by_key(|group| !FAST_GROUPS.contains(&group.name()));
+        let mut provider = CryptoProvider { kx_groups: GROUPS.to_vec(), ..aws_lc_rs::default_provider() };
+        // Like Go, prefer AES-128 to AES-256. The client's order decides, so this applies to peers and to the subcommands.
+        provider
+            .cipher_suites
+            .sort_by_key(|suite| suite.suite().as_str().is_none_or(|name| !name.contains("AES_128")));
         let mut unsupported = Vec::new();
         let mut selected = Vec::new();
         for name in &options.suites {

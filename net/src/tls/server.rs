@@ -2,21 +2,24 @@
 
 use std::sync::Arc;
 
-use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
+use rustls::{NamedGroup, ServerConfig};
 
-use super::protocol::{FAST_GROUPS, Protocol};
+use super::protocol::Protocol;
 use super::verifier::ClientVerifier;
+
+/// The groups for which a client without post-quantum key exchange sends its key share, if it has one of them.
+const FAST_GROUPS: [NamedGroup; 2] = [NamedGroup::X25519, NamedGroup::secp256r1];
 
 /// A TLS server configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// The configurations for a client that supports one of [`FAST_GROUPS`], which have only those groups.
+    /// The configurations for a client that supports one of [`FAST_GROUPS`], which lack the group P-384.
     ///
-    /// rustls 0.23.49 prefers P-384 whenever both sides support it, even if the client has sent a key share for
+    /// rustls 0.23.49 prefers P-384 to those whenever both sides support it, even if the client has sent a key share for
     /// another group. That costs a round trip and most of a handshake's CPU time, and Go's server does not do it.
     fast_groups: AlpnConfigs,
     all_groups: AlpnConfigs,
@@ -59,7 +62,7 @@ impl Server {
             Ok(AlpnConfigs { http2: Arc::new(http2), no_alpn: Arc::new(no_alpn) })
         };
         let mut fast = CryptoProvider::clone(&protocol.provider);
-        fast.kx_groups.retain(|group| FAST_GROUPS.contains(&group.name()));
+        fast.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
         Ok(Server {
             fast_groups: configs(Arc::new(fast))?,
             all_groups: configs(Arc::clone(&protocol.provider))?,

@@ -148,17 +148,34 @@ fn handshake_between(
 }
 
 #[test]
-fn p384_is_used_for_the_key_exchange_only_if_the_client_has_no_faster_group() {
-    use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
-    let own = protocol().provider.kx_groups.clone();
-    for groups in [own, vec![X25519, SECP384R1], vec![SECP256R1, SECP384R1, X25519], vec![SECP384R1]] {
+fn key_exchange_uses_the_first_group_of_common_clients_without_a_retry() {
+    use rustls::crypto::aws_lc_rs::kx_group::*;
+    for groups in [
+        protocol().provider.kx_groups.clone(),
+        // These are the groups of Go 1.26, without and with FIPS 140-3.
+        vec![X25519MLKEM768, SECP256R1MLKEM768, SECP384R1MLKEM1024, X25519, SECP256R1, SECP384R1],
+        vec![SECP256R1MLKEM768, SECP384R1MLKEM1024, SECP256R1, SECP384R1],
+        vec![X25519, SECP384R1],
+        vec![SECP256R1, SECP384R1, X25519],
+        vec![SECP384R1MLKEM1024, SECP384R1],
+        vec![SECP384R1],
+    ] {
         let (mut client, first) = (protocol(), groups[0].name());
         Arc::make_mut(&mut client.provider).kx_groups = groups;
         let session = handshake_between(&client, &protocol(), identity("plain")).unwrap();
         assert_eq!(session.negotiated_key_exchange_group().map(|group| group.name()), Some(first));
         assert_eq!(session.handshake_kind(), Some(rustls::HandshakeKind::Full), "{first:?} needed a retry");
     }
-    assert_eq!(protocol().provider.kx_groups[0].name(), X25519.name());
+}
+
+#[test]
+fn peers_negotiate_the_same_group_and_cipher_as_those_of_etcd() {
+    let session = handshake_between(&protocol(), &protocol(), identity("plain")).unwrap();
+    assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519MLKEM768);
+    assert_eq!(
+        session.negotiated_cipher_suite().unwrap().suite(),
+        rustls::CipherSuite::TLS13_AES_128_GCM_SHA256
+    );
 }
 
 #[test]

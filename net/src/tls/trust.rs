@@ -16,8 +16,8 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error};
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
 use super::certificate::{Certificate, Purpose};
-use super::ecdsa::ALGORITHMS;
 use super::limits::{CHAIN_LIMITS, ChainLimits};
+use super::protocol::ALGORITHMS;
 use super::rejection::{self, Rejection};
 use super::simplified::OriginalSignature;
 

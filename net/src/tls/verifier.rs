@@ -14,8 +14,8 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use super::certificate::Purpose;
 use super::crl::Crl;
-use super::ecdsa::ALGORITHMS;
 use super::names::CertNames;
+use super::protocol::ALGORITHMS;
 use super::trust::{self, TrustStore};
 
 /// Restricts the names that a certificate may have.

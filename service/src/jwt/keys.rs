@@ -6,15 +6,14 @@
 
 use std::ops::RangeInclusive;
 
+use aws_lc_rs::hmac;
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{
+    self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair, RsaEncoding, RsaKeyPair,
+    RsaParameters, UnparsedPublicKey, VerificationAlgorithm,
+};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use p521::ecdsa::signature::{Signer, Verifier};
-use ring::hmac;
-use ring::rand::SystemRandom;
-use ring::signature::{
-    self, Ed25519KeyPair, KeyPair, RsaEncoding, RsaKeyPair, RsaParameters, UnparsedPublicKey,
-    VerificationAlgorithm,
-};
 use x509_cert::certificate::{CertificateInner, Raw};
 use x509_cert::der::Decode;
 use x509_cert::der::asn1::UintRef;
@@ -22,8 +21,15 @@ use x509_cert::spki::{ObjectIdentifier, SubjectPublicKeyInfoOwned};
 
 use super::error::{JwtConfigError, SignError};
 
-/// The sizes of an RSA modulus, in bytes, with which `ring` verifies signatures.
+/// The sizes of an RSA modulus, in bytes, with which `aws-lc-rs` verifies signatures.
 const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=1024;
+
+/// The algorithms of ES256, ES384 and ES512.
+static ECDSA: [&EcdsaSigningAlgorithm; 3] = [
+    &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
+    &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
+    &signature::ECDSA_P521_SHA512_FIXED_SIGNING,
+];
 
 // The algorithms of public keys (RFC 3279 and RFC 8410).
 const RSA_KEY: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
@@ -45,19 +51,15 @@ pub(super) enum Keys {
 pub(super) enum Method {
     /// RSA with the given padding and hash, in the forms for signing and for verifying.
     Rsa(&'static dyn RsaEncoding, &'static RsaParameters),
-    Es256,
-    Es384,
-    Es512,
+    /// ECDSA with the given curve and hash.
+    Ecdsa(&'static EcdsaSigningAlgorithm),
     EdDsa,
 }
 
-/// The private key of an asymmetric method. `ring` lacks P-521 and the SEC 1 format, so the RustCrypto
-/// crates hold the ECDSA keys.
+/// The private key of an asymmetric method.
 pub(super) enum PrivateKey {
     Rsa(RsaKeyPair),
-    P256(p256::ecdsa::SigningKey),
-    P384(p384::ecdsa::SigningKey),
-    P521(p521::ecdsa::SigningKey),
+    Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
 }
 
@@ -83,9 +85,9 @@ impl Keys {
             "PS256" => Method::Rsa(&signature::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256),
             "PS384" => Method::Rsa(&signature::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384),
             "PS512" => Method::Rsa(&signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512),
-            "ES256" => Method::Es256,
-            "ES384" => Method::Es384,
-            "ES512" => Method::Es512,
+            "ES256" => Method::Ecdsa(ECDSA[0]),
+            "ES384" => Method::Ecdsa(ECDSA[1]),
+            "ES512" => Method::Ecdsa(ECDSA[2]),
             "EdDSA" => Method::EdDsa,
             _ => return Err(JwtConfigError::UnsupportedMethod(name.to_owned())),
         };
@@ -125,16 +127,15 @@ impl Method {
             Method::Rsa(..) => {
                 RsaKeyPair::from_der(&der).or_else(|_| RsaKeyPair::from_pkcs8(&der)).ok().map(PrivateKey::Rsa)
             }
-            Method::Es256 | Method::Es384 | Method::Es512 => p256::SecretKey::from_der(&der)
-                .map(|key| PrivateKey::P256(key.into()))
-                .or_else(|_| p384::SecretKey::from_der(&der).map(|key| PrivateKey::P384(key.into())))
-                .or_else(|_| p521::SecretKey::from_der(&der).map(|key| PrivateKey::P521(key.into())))
-                .ok(),
-            Method::EdDsa => Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok().map(PrivateKey::Ed25519),
+            Method::Ecdsa(_) => ECDSA
+                .iter()
+                .find_map(|algorithm| EcdsaKeyPair::from_private_key_der(algorithm, &der).ok())
+                .map(PrivateKey::Ecdsa),
+            Method::EdDsa => Ed25519KeyPair::from_pkcs8(&der).ok().map(PrivateKey::Ed25519),
         };
         pem_blocks(file).into_iter().find_map(parse).ok_or(JwtConfigError::InvalidPrivateKey(match self {
-            Method::Rsa(..) => "an RSA key with 2048, 3072 or 4096 bits",
-            Method::Es256 | Method::Es384 | Method::Es512 => "an ECDSA key on P-256, P-384 or P-521",
+            Method::Rsa(..) => "an RSA key with 2048 to 8192 bits",
+            Method::Ecdsa(_) => "an ECDSA key on P-256, P-384 or P-521",
             Method::EdDsa => "an Ed25519 key",
         }))
     }
@@ -143,7 +144,7 @@ impl Method {
     fn parse_public_key(self, file: &[u8]) -> Result<Vec<u8>, JwtConfigError> {
         let (algorithm, description) = match self {
             Method::Rsa(..) => (RSA_KEY, "an RSA key with 2048 to 8192 bits"),
-            Method::Es256 | Method::Es384 | Method::Es512 => (EC_KEY, "an ECDSA key"),
+            Method::Ecdsa(_) => (EC_KEY, "an ECDSA key"),
             Method::EdDsa => (ED25519_KEY, "an Ed25519 key"),
         };
         let parse = |der: Vec<u8>| {
@@ -164,14 +165,8 @@ impl Method {
     fn is_valid(self, public: &[u8], message: &[u8], signature: &[u8]) -> bool {
         let algorithm: &'static dyn VerificationAlgorithm = match self {
             Method::Rsa(_, parameters) => parameters,
-            Method::Es256 => &signature::ECDSA_P256_SHA256_FIXED,
-            Method::Es384 => &signature::ECDSA_P384_SHA384_FIXED,
+            Method::Ecdsa(algorithm) => &**algorithm,
             Method::EdDsa => &signature::ED25519,
-            Method::Es512 => {
-                return p521::ecdsa::VerifyingKey::from_sec1_bytes(public)
-                    .and_then(|key| key.verify(message, &p521::ecdsa::Signature::from_slice(signature)?))
-                    .is_ok();
-            }
         };
         UnparsedPublicKey::new(algorithm, public).verify(message, signature).is_ok()
     }
@@ -181,10 +176,8 @@ impl PrivateKey {
     /// Returns the public key in the form of a `subjectPublicKey` field.
     fn public_key(&self) -> Vec<u8> {
         match self {
-            PrivateKey::Rsa(key) => key.public().as_ref().to_vec(),
-            PrivateKey::P256(key) => key.verifying_key().to_sec1_point(false).as_bytes().to_vec(),
-            PrivateKey::P384(key) => key.verifying_key().to_sec1_point(false).as_bytes().to_vec(),
-            PrivateKey::P521(key) => key.verifying_key().to_sec1_point(false).as_bytes().to_vec(),
+            PrivateKey::Rsa(key) => key.public_key().as_ref().to_vec(),
+            PrivateKey::Ecdsa(key) => key.public_key().as_ref().to_vec(),
             PrivateKey::Ed25519(key) => key.public_key().as_ref().to_vec(),
         }
     }
@@ -192,19 +185,15 @@ impl PrivateKey {
     fn sign(&self, method: Method, message: &[u8]) -> Result<Vec<u8>, SignError> {
         let signature = match (self, method) {
             (PrivateKey::Rsa(key), Method::Rsa(encoding, _)) => {
-                let mut signature = vec![0; key.public().modulus_len()];
+                let mut signature = vec![0; key.public_modulus_len()];
                 key.sign(encoding, &SystemRandom::new(), message, &mut signature).ok().map(|()| signature)
             }
-            (PrivateKey::P256(key), Method::Es256) => {
-                key.try_sign(message).ok().map(|made: p256::ecdsa::Signature| made.to_bytes().to_vec())
+            (PrivateKey::Ecdsa(key), Method::Ecdsa(algorithm)) if key.algorithm() == algorithm => {
+                key.sign(&SystemRandom::new(), message).ok().map(|made| made.as_ref().to_vec())
             }
-            (PrivateKey::P384(key), Method::Es384) => {
-                key.try_sign(message).ok().map(|made: p384::ecdsa::Signature| made.to_bytes().to_vec())
+            (PrivateKey::Ed25519(key), Method::EdDsa) => {
+                key.try_sign(message).ok().map(|made| made.as_ref().to_vec())
             }
-            (PrivateKey::P521(key), Method::Es512) => {
-                key.try_sign(message).ok().map(|made: p521::ecdsa::Signature| made.to_bytes().to_vec())
-            }
-            (PrivateKey::Ed25519(key), Method::EdDsa) => Some(key.sign(message).as_ref().to_vec()),
             _ => return Err(SignError::WrongCurve),
         };
         signature.ok_or(SignError::Failed)

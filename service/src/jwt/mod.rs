@@ -216,7 +216,9 @@ impl JwtVerifier {
     #[cold]
     fn verify_uncached(&mut self, token: &str) -> Option<Claims> {
         self.work = self.work.saturating_add((token.len() / HASHED_BYTES_PER_UNIT) as u32);
-        let digest = *ring::digest::digest(&ring::digest::SHA256, token.as_bytes()).as_ref().first_chunk()?;
+        let digest = *aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes())
+            .as_ref()
+            .first_chunk()?;
         if self.invalid.contains(&digest) {
             return None;
         }

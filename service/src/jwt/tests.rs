@@ -50,7 +50,7 @@ fn forms(key: &str, suffixes: &[&str]) -> Vec<String> {
 
 #[test]
 fn private_key_alone_signs_and_verifies_in_every_method_and_format() {
-    for (method, key) in METHODS.into_iter().chain([("RS256", "rsa4096")]) {
+    for (method, key) in METHODS.into_iter().chain([("RS256", "rsa4096"), ("RS256", "rsa2560")]) {
         for private in forms(key, &["", ".traditional", ".without-public"]) {
             let mut verifier = verifier(&format!("sign-method={method},priv-key={private},ttl=60s"));
             let token = verifier.jwt.sign("ann", 7, 1000).unwrap();

@@ -9,7 +9,7 @@ use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,
     KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
-use rustls::crypto::ring;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ClientConfig, RootCertStore};
 
@@ -146,9 +146,7 @@ pub fn client(
 ) -> Arc<ClientConfig> {
     let mut trusted = RootCertStore::empty();
     trusted.add(authority.certificate.der().clone()).expect("the CA certificate should be valid");
-    #[expect(deprecated, reason = "the server under test uses the same provider")]
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
+    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("the provider should support the default TLS versions")
         .with_root_certificates(trusted);
