@@ -10,13 +10,11 @@ use engine::replica::message::{
 use engine::replica::{Condition, HealthReport, Majority, StuckCause};
 use engine::types::Revision;
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
-use raft::{AppendOutcome, EntryKind, MemberId, Payload, SnapshotMeta, Term};
+use raft::{AppendOutcome, EntryKind, LogIndex, MemberId, Payload, SnapshotMeta, Term};
 
+use super::SendBuffer;
 use super::envelope_generated as fb;
 use super::frame::{self, Data};
-
-/// Initial capacity of the table builder, in bytes. Only messages with many entries need more.
-const TABLE_LEN: usize = 256;
 
 /// The data section of a health probe.
 static PROBE_PADDING: [u8; LARGE_MESSAGE_BYTES] = [0; LARGE_MESSAGE_BYTES];
@@ -35,39 +33,62 @@ macro_rules! body {
     };
 }
 
-/// Encodes `message` and appends the result to `out`, as buffers that must be written in order. Entry data is
-/// shared rather than copied, unless it is small.
-///
-/// A batch of proposals that exceeds [`frame::FRAME_LEN_MAX`] is dropped, just as the network might drop it.
-/// The clients that sent them later receive an error that leaves the outcome unknown.
-///
-/// # Panics
-///
-/// Panics if any other message exceeds the maximum frame length, if the entries of an append are not
-/// consecutive, or if the metadata of a snapshot chunk or probe is not a snapshot message between the same
-/// two members.
-pub fn encode(message: &Message, out: &mut Vec<Bytes>) {
-    let mut builder = FlatBufferBuilder::with_capacity(TABLE_LEN);
-    let ((body_type, body, data), term) = match message {
-        Message::Raft(message) => (payload(&mut builder, &message.payload), message.term),
-        Message::Lease { request_id, body, .. } => (lease(&mut builder, *request_id, *body), Term(0)),
-        Message::Membership { body, .. } => member(&mut builder, body),
-        Message::Health { body, .. } => (health(&mut builder, *body), Term(0)),
-        Message::Hash { request_id, body, .. } => (hash(&mut builder, *request_id, *body), Term(0)),
-        Message::Snapshot { from, to, transfer_id, body } => {
-            transfer(&mut builder, (*from, *to), *transfer_id, body)
-        }
-        Message::SnapshotRequest { .. } => {
-            (body!(&mut builder, SnapshotRequest, SnapshotRequestArgs {}), Term(0))
-        }
-    };
-    let (from, to) = (message.from(), message.to());
-    let envelope = fb::EnvelopeArgs { from: from.0, to: to.0, term: term.0, body_type, body: Some(body) };
-    let envelope = fb::Envelope::create(&mut builder, &envelope);
-    builder.finish_minimal(envelope);
-    let fits = frame::write(builder.finished_data(), &data, out);
-    let is_proposal = body_type == fb::Body::Propose;
-    assert!(fits || is_proposal, "{body_type:?} to {to:x} is longer than {} bytes", frame::FRAME_LEN_MAX);
+/// Encodes the messages of one member, and reuses its buffers for them.
+#[derive(Default)]
+pub struct Encoder {
+    builder: Builder,
+    /// The entries of the last append that had any, and the checksum of their data. The leader usually sends the same
+    /// entries to each follower in turn.
+    last_entries: Option<(EntriesId, u32)>,
+}
+
+/// The index and the term of the last of some consecutive entries, and their number. By Raft's Log Matching Property,
+/// these identify the entries.
+type EntriesId = (LogIndex, Term, usize);
+
+impl Encoder {
+    /// Encodes `message` and appends the result to `out`.
+    ///
+    /// A batch of proposals that exceeds [`frame::FRAME_LEN_MAX`] is dropped, just as the network might drop it.
+    /// The clients that sent them later receive an error that leaves the outcome unknown.
+    ///
+    /// # Panics
+    ///
+    /// Panics if any other message exceeds the maximum frame length, if the entries of an append are not
+    /// consecutive, or if the metadata of a snapshot chunk or probe is not a snapshot message between the same
+    /// two members.
+    pub fn encode(&mut self, message: &Message, out: &mut SendBuffer) {
+        let builder = &mut self.builder;
+        builder.reset();
+        let ((body_type, body, data), term) = match message {
+            Message::Raft(message) => (payload(builder, &message.payload), message.term),
+            Message::Lease { request_id, body, .. } => (lease(builder, *request_id, *body), Term(0)),
+            Message::Membership { body, .. } => member(builder, body),
+            Message::Health { body, .. } => (health(builder, *body), Term(0)),
+            Message::Hash { request_id, body, .. } => (hash(builder, *request_id, *body), Term(0)),
+            Message::Snapshot { from, to, transfer_id, body } => {
+                transfer(builder, (*from, *to), *transfer_id, body)
+            }
+            Message::SnapshotRequest { .. } => {
+                (body!(builder, SnapshotRequest, SnapshotRequestArgs {}), Term(0))
+            }
+        };
+        let (from, to) = (message.from(), message.to());
+        let envelope = fb::EnvelopeArgs { from: from.0, to: to.0, term: term.0, body_type, body: Some(body) };
+        let envelope = fb::Envelope::create(builder, &envelope);
+        builder.finish_minimal(envelope);
+        let data_crc = self.checksum(&data);
+        let fits = frame::write(self.builder.finished_data(), &data, data_crc, out);
+        let is_proposal = body_type == fb::Body::Propose;
+        assert!(fits || is_proposal, "{body_type:?} to {to:x} is longer than {} bytes", frame::FRAME_LEN_MAX);
+    }
+
+    fn checksum(&mut self, data: &Data<'_>) -> u32 {
+        let Data::Entries(entries @ [.., last]) = data else { return data.checksum() };
+        let id = (last.index, last.term, entries.len());
+        let known = self.last_entries.filter(|(known, _)| *known == id);
+        self.last_entries.insert(known.unwrap_or_else(|| (id, data.checksum()))).1
+    }
 }
 
 fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {

@@ -17,9 +17,10 @@
 //! does not wait for data that a corrupt length announces.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use engine::mvcc::hash_parts;
 use raft::Entry;
 
-use super::Malformed;
+use super::{Malformed, SendBuffer};
 
 /// Length of the frame header, in bytes.
 const HEAD_LEN: usize = 16;
@@ -32,10 +33,6 @@ pub const KEEPALIVE: [u8; HEAD_LEN] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x5d,
 /// A single entry is at most 64 MiB, the memory limit of a client connection. The frame limit is higher
 /// because a follower forwards all proposals of one event-loop iteration in one message.
 pub const FRAME_LEN_MAX: usize = 256 << 20;
-
-/// Maximum length of a payload that is copied into the preceding buffer. Copying this much is cheaper than
-/// adding a segment to a vectored write.
-const COPIED_LEN_MAX: usize = 1 << 10;
 
 /// Maximum buffer space reserved at a time for an incomplete frame, so that a false length cannot make the
 /// receiver allocate much memory.
@@ -65,38 +62,32 @@ impl Data<'_> {
         self.each(|bytes| len += bytes.len());
         len
     }
+
+    /// Returns the CRC-32C of the concatenated payloads.
+    pub(crate) fn checksum(&self) -> u32 {
+        let mut crc = 0;
+        self.each(|bytes| crc = crc32c::crc32c_append(crc, bytes));
+        crc
+    }
 }
 
-/// Appends one frame to `out` as a sequence of buffers. Returns `false` and appends nothing if the frame
-/// would exceed [`FRAME_LEN_MAX`].
-pub(crate) fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool {
+/// Appends one frame to `out`. `data_crc` must be the [checksum](Data::checksum) of `data`. Returns `false` and appends
+/// nothing if the frame would exceed [`FRAME_LEN_MAX`].
+pub(crate) fn write(table: &[u8], data: &Data<'_>, data_crc: u32, out: &mut SendBuffer) -> bool {
     let data_len = data.len();
     if HEAD_LEN + table.len() + data_len > FRAME_LEN_MAX {
         return false;
     }
-    let (mut crc, mut copied_len) = (crc32c::crc32c(table), 0);
-    data.each(|bytes| {
-        crc = crc32c::crc32c_append(crc, bytes);
-        copied_len += if bytes.len() <= COPIED_LEN_MAX { bytes.len() } else { 0 };
-    });
-    let mut chunk = BytesMut::with_capacity(HEAD_LEN + table.len() + copied_len);
-    chunk.put_u32_le(table.len() as u32);
-    chunk.put_u32_le(data_len as u32);
-    chunk.put_u32_le(crc);
-    chunk.put_u32_le(crc32c::crc32c(&chunk));
-    chunk.put_slice(table);
-    data.each(|bytes| {
-        if bytes.len() <= COPIED_LEN_MAX {
-            return chunk.put_slice(bytes);
-        }
-        if !chunk.is_empty() {
-            out.push(chunk.split().freeze());
-        }
-        out.push(bytes.clone());
-    });
-    if !chunk.is_empty() {
-        out.push(chunk.freeze());
-    }
+    let mut head = [0; HEAD_LEN];
+    let mut fields = &mut head[..];
+    fields.put_u32_le(table.len() as u32);
+    fields.put_u32_le(data_len as u32);
+    fields.put_u32_le(hash_parts::append(crc32c::crc32c(table), data_crc, data_len as u32));
+    let head_crc = crc32c::crc32c(&head[..12]);
+    head[12..].copy_from_slice(&head_crc.to_le_bytes());
+    out.extend(&head);
+    out.extend(table);
+    data.each(|bytes| out.push(bytes));
     true
 }
 
@@ -142,9 +133,9 @@ mod tests {
     #[test]
     fn keepalive_is_an_empty_frame_and_is_skipped() {
         let encode = |table: &[u8]| {
-            let mut chunks = Vec::new();
-            assert!(write(table, &Data::Many(&[]), &mut chunks));
-            chunks.concat()
+            let mut out = SendBuffer::default();
+            assert!(write(table, &Data::Many(&[]), 0, &mut out));
+            out.into_chunks().concat()
         };
         assert_eq!(encode(b""), KEEPALIVE);
         let bytes = [&b""[..], b"", b"table", b""].map(encode).concat();

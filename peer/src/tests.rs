@@ -16,7 +16,7 @@ use raft::{
     ReadRound, SnapshotMeta, Term,
 };
 
-use super::{Malformed, decode, encode, envelope_generated as fb, frame};
+use super::{Encoder, Malformed, SendBuffer, decode, envelope_generated as fb, frame};
 
 /// Every reason for rejecting a membership change, with the error that the client must receive.
 const REJECTIONS: [(ChangeRejection, ApiError); 8] = [
@@ -30,10 +30,14 @@ const REJECTIONS: [(ChangeRejection, ApiError); 8] = [
     (ChangeRejection::UnhealthyCluster, ApiError::UnhealthyCluster),
 ];
 
+fn chunks_of(messages: &[Message]) -> Vec<Bytes> {
+    let (mut encoder, mut out) = (Encoder::default(), SendBuffer::default());
+    messages.iter().for_each(|message| encoder.encode(message, &mut out));
+    out.into_chunks()
+}
+
 fn bytes_of(message: &Message) -> Vec<u8> {
-    let mut chunks = Vec::new();
-    encode(message, &mut chunks);
-    chunks.concat()
+    chunks_of(std::slice::from_ref(message)).concat()
 }
 
 fn decode_all(bytes: &[u8]) -> Result<Vec<Message>, Malformed> {
@@ -290,11 +294,34 @@ fn append_of(data: &[Bytes]) -> Message {
 }
 
 #[test]
+fn checksum_of_an_append_is_reused_only_for_the_same_entries() {
+    let append = |indexes: std::ops::Range<u64>, term: u64| {
+        let entry = |index: u64| Entry {
+            term: Term(term),
+            index: LogIndex(index),
+            kind: EntryKind::Normal,
+            data: format!("{index} of {term}").into(),
+        };
+        let (prev_index, entries) = (LogIndex(indexes.start - 1), indexes.map(entry).collect());
+        let payload = Payload::Append {
+            prev_index,
+            prev_term: Term(1),
+            entries,
+            commit: LogIndex(0),
+            round: ReadRound(0),
+        };
+        Message::Raft(raft::Message { from: MemberId(1), to: MemberId(2), term: Term(2), payload })
+    };
+    let appends = [(1..4, 1), (1..4, 1), (2..4, 1), (3..5, 1), (5..5, 1), (3..5, 1), (3..5, 2)];
+    let messages = appends.map(|(indexes, term)| append(indexes, term));
+    assert_eq!(decode_all(&chunks_of(&messages).concat()).unwrap(), messages);
+}
+
+#[test]
 fn large_payloads_are_not_copied_when_encoding_or_decoding() {
     let (small, large) = (Bytes::from(vec![1; 100]), Bytes::from(vec![2; 100_000]));
     let message = append_of(&[small.clone(), large.clone(), small.clone(), small, large.clone()]);
-    let mut chunks = Vec::new();
-    encode(&message, &mut chunks);
+    let chunks = chunks_of(&[message]);
     assert_eq!(
         chunks.len(),
         4,
@@ -325,9 +352,7 @@ fn frames_above_the_maximum_length_are_rejected_or_dropped() {
     let data = vec![Bytes::from(vec![0; 1 << 20]); 256];
     let payload = Payload::Propose { number: 1, kind: EntryKind::Normal, data };
     let message = raft::Message { from: MemberId(1), to: MemberId(2), term: Term(1), payload };
-    let mut chunks = Vec::new();
-    encode(&Message::Raft(message), &mut chunks);
-    assert!(chunks.is_empty());
+    assert!(chunks_of(&[Message::Raft(message)]).is_empty());
 }
 
 #[test]
@@ -340,9 +365,9 @@ fn rejection_keeps_its_client_error_and_an_unknown_reason_is_malformed() {
             fb::EnvelopeArgs { from: 1, to: 2, term: 0, body_type: fb::Body::MembershipRejected, body };
         let envelope = fb::Envelope::create(&mut builder, &fields);
         builder.finish_minimal(envelope);
-        let mut chunks = Vec::new();
-        assert!(frame::write(builder.finished_data(), &frame::Data::Many(&[]), &mut chunks));
-        decode_all(&chunks.concat()).map(|messages| match messages[..] {
+        let mut out = SendBuffer::default();
+        assert!(frame::write(builder.finished_data(), &frame::Data::Many(&[]), 0, &mut out));
+        decode_all(&out.into_chunks().concat()).map(|messages| match messages[..] {
             [Message::Membership { body: MembershipBody::Rejected { reason, .. }, .. }] => {
                 ApiError::from(reason)
             }

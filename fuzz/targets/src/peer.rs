@@ -49,9 +49,9 @@ pub fn target(data: &[u8]) {
 fn check_frames(bytes: &[u8]) {
     let mut input = BytesMut::from(bytes);
     while let Ok(Some(message)) = peer::decode(&mut input) {
-        let mut chunks = Vec::new();
-        peer::encode(&message, &mut chunks);
-        let mut reencoded = BytesMut::from(&chunks.concat()[..]);
+        let mut out = peer::SendBuffer::default();
+        peer::Encoder::default().encode(&message, &mut out);
+        let mut reencoded = BytesMut::from(&out.into_chunks().concat()[..]);
         assert_eq!(peer::decode(&mut reencoded), Ok(Some(message)));
         assert!(reencoded.is_empty());
     }

@@ -1,13 +1,14 @@
 //! Listening and connected sockets that work on either I/O backend.
 
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use futures_io::{AsyncRead, AsyncWrite};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -188,6 +189,26 @@ impl Stream {
         poll_fn(|context| Pin::new(&mut *self).poll_read(context, buffer)).await
     }
 
+    /// Reads once through `buffer`, and appends the bytes to `out`. Returns their number, which is 0 at the end of the
+    /// stream.
+    ///
+    /// # Errors
+    ///
+    /// Returns socket errors and TLS protocol errors.
+    pub fn poll_append(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+        out: &mut BytesMut,
+    ) -> Poll<io::Result<usize>> {
+        if let Stream::Tls(tls) = self {
+            return tls.poll_append(context, buffer, out);
+        }
+        let len = ready!(Pin::new(self).poll_read(context, buffer))?;
+        out.extend_from_slice(&buffer[..len]);
+        Poll::Ready(Ok(len))
+    }
+
     /// Writes all of `bytes` and flushes the stream.
     ///
     /// # Errors
@@ -228,13 +249,33 @@ fn poll_read<S: tokio::io::AsyncRead + Unpin>(
     Poll::Ready(Ok(buffer.filled().len()))
 }
 
+/// Writes to one of tokio's sockets. For a single segment, `send` costs the kernel less than `writev`.
+fn poll_write<S: tokio::io::AsyncWrite + Unpin>(
+    stream: &mut S,
+    context: &mut Context<'_>,
+    segments: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    match segments {
+        [bytes] => Pin::new(stream).poll_write(context, bytes),
+        _ => Pin::new(stream).poll_write_vectored(context, segments),
+    }
+}
+
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        segments: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Uring(stream) => stream.poll_write(context, bytes),
-            Stream::Epoll(stream) => Pin::new(stream).poll_write(context, bytes),
-            Stream::EpollUnix(stream) => Pin::new(stream).poll_write(context, bytes),
-            Stream::Tls(tls) => tls.poll_write(context, bytes),
+            Stream::Uring(stream) => stream.poll_write(context, segments),
+            Stream::Epoll(stream) => poll_write(stream, context, segments),
+            Stream::EpollUnix(stream) => poll_write(stream, context, segments),
+            Stream::Tls(tls) => tls.poll_write(context, segments),
         }
     }
 

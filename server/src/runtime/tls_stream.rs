@@ -5,10 +5,11 @@
 //! read buffer is large, ciphertext is received into that buffer and decrypted from there, so that one read
 //! can return as much data as it would without TLS.
 
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
+use bytes::BytesMut;
 use futures_io::{AsyncRead, AsyncWrite};
 use rustls::Connection;
 
@@ -72,6 +73,41 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         }
     }
 
+    /// Receives ciphertext into `buffer`, and appends its plaintext to `out`. Returns the length of that, which is 0 at
+    /// the end of the stream.
+    pub(super) fn poll_append(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+        out: &mut BytesMut,
+    ) -> Poll<io::Result<usize>> {
+        let (before, mut unread) = (out.len(), 0..0);
+        loop {
+            let mut reader = self.session.reader();
+            match reader.fill_buf() {
+                Ok(plaintext @ [_, ..]) => {
+                    out.extend_from_slice(plaintext);
+                    let len = plaintext.len();
+                    reader.consume(len);
+                    continue;
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                // The stream has ended, with or without `close_notify`.
+                Ok([]) | Err(_) => break,
+            }
+            if unread.is_empty() {
+                if out.len() > before {
+                    break;
+                }
+                unread = 0..ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
+                out.reserve(unread.len());
+            }
+            unread.start += self.session.read_tls(&mut &buffer[unread.clone()])?;
+            self.process()?;
+        }
+        Poll::Ready(Ok(out.len() - before))
+    }
+
     /// Reads ciphertext into the session's own buffer. Always reports 0 bytes of plaintext: the caller
     /// fetches the plaintext from the session afterwards.
     fn receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
@@ -133,10 +169,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         }
     }
 
-    pub(super) fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    pub(super) fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        segments: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         loop {
-            let taken = self.session.writer().write(bytes)?;
-            if taken > 0 || bytes.is_empty() {
+            let taken = self.session.writer().write_vectored(segments)?;
+            if taken > 0 || segments.iter().all(|bytes| bytes.is_empty()) {
                 return Poll::Ready(Ok(taken));
             }
             ready!(self.send(context))?;
@@ -220,13 +260,8 @@ impl<S: AsyncWrite + Unpin> Write for SyncAdapter<'_, '_, S> {
         pending_to_would_block(Pin::new(&mut *self.socket).poll_write(self.context, bytes))
     }
 
-    /// Concatenates the records and sends them together, because a copy is cheaper than one system call per
-    /// record.
     fn write_vectored(&mut self, records: &[IoSlice<'_>]) -> io::Result<usize> {
-        match records {
-            [record] => self.write(record),
-            records => self.write(&records.iter().map(|record| &**record).collect::<Vec<_>>().concat()),
-        }
+        pending_to_would_block(Pin::new(&mut *self.socket).poll_write_vectored(self.context, records))
     }
 
     fn flush(&mut self) -> io::Result<()> {

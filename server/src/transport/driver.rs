@@ -7,7 +7,6 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use engine::replica::handshake::PeerState;
 use engine::types::MemberId;
 use peer::connections::{Action, Connections, Dial, Event, Reachability, SocketId};
@@ -287,7 +286,7 @@ impl<P: PeerSink> Driver<P> {
             let id = connections.on_accepted(now, hello.from, hello.lane, hello.liveness);
             let socket = self.add_established(id, remote, handshake.stream);
             // The response must be queued before the actions make the socket the carrier of its lane.
-            socket.push([Bytes::from(response.encode())]);
+            socket.append(|queue| queue.extend(&response.encode()));
             (id, socket)
         });
         let error = self.run_established(id, &socket, &handshake.input).await;

@@ -3,12 +3,10 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use engine::types::MemberId;
-use peer::Lane;
+use peer::{Lane, SendBuffer};
 
 use super::connection_log::ConnectionLog;
-use super::send_buffer::SendBuffer;
 use super::socket::PeerSocket;
 
 /// Queue size at which a lane with a socket drops new messages. The window of a snapshot transfer is
@@ -45,19 +43,19 @@ impl LaneOutput {
         }
     }
 
-    /// Queues all chunks of one encoded message.
-    pub(super) fn push(&mut self, chunks: impl Iterator<Item = Bytes>) {
+    /// Lets `append` add whole messages to the queue.
+    pub(super) fn append(&mut self, append: impl FnOnce(&mut SendBuffer)) {
         match self {
-            LaneOutput::Waiting(queue) => chunks.for_each(|chunk| queue.push(chunk)),
-            LaneOutput::Carried(socket) => socket.push(chunks),
+            LaneOutput::Waiting(queue) => append(queue),
+            LaneOutput::Carried(socket) => socket.append(append),
         }
     }
 
     /// Replaces the carrier, and sends the messages that have been waiting for one.
     pub(super) fn set_carrier(&mut self, socket: Option<Rc<PeerSocket>>) {
         let next = socket.map_or_else(LaneOutput::default, LaneOutput::Carried);
-        if let LaneOutput::Waiting(queue) = std::mem::replace(self, next) {
-            self.push(queue.into_chunks());
+        if let LaneOutput::Waiting(waiting) = std::mem::replace(self, next) {
+            self.append(|queue| waiting.into_chunks().iter().for_each(|chunk| queue.push(chunk)));
             self.flush();
         }
     }

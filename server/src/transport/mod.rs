@@ -24,7 +24,6 @@ mod handshake;
 mod lanes;
 mod local_peer;
 mod piggyback;
-mod send_buffer;
 mod signals;
 mod sink;
 mod socket;
@@ -37,7 +36,6 @@ use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use context::SocketContext;
 use driver::Driver;
 use engine::membership::ClusterMembers;
@@ -118,8 +116,7 @@ pub(crate) struct Transport<P> {
     has_new_announcements: Cell<bool>,
     /// The membership change count that the lanes reflect.
     membership_changes: Cell<u64>,
-    /// Scratch space for encoding a message.
-    chunks: RefCell<Vec<Bytes>>,
+    encoder: RefCell<peer::Encoder>,
     /// Limits the warning about handshakes that are meant for another member to one per minute.
     id_mismatches: RefCell<LogRateLimiter<()>>,
 }
@@ -151,7 +148,7 @@ impl<P: PeerSink> Transport<P> {
             announced: RefCell::new(others.map(|member| (member.id, member.peer_urls)).collect()),
             has_new_announcements: Cell::new(true),
             membership_changes: Cell::new(0),
-            chunks: RefCell::default(),
+            encoder: RefCell::default(),
             id_mismatches: RefCell::default(),
         }
     }
@@ -210,9 +207,7 @@ impl<P: PeerSink> Transport<P> {
             self.driver.shared.metrics.on_send_failure(message.to());
             return false;
         };
-        let mut chunks = self.chunks.borrow_mut();
-        peer::encode(message, &mut chunks);
-        lane.push(chunks.drain(..));
+        lane.append(|queue| self.encoder.borrow_mut().encode(message, queue));
         true
     }
 

@@ -16,15 +16,14 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use engine::replica::handshake::PeerState;
 use engine::types::MemberId;
-use futures_io::{AsyncRead, AsyncWrite};
+use futures_io::AsyncWrite;
 use peer::connections::{Connections, SocketId};
-use peer::{KEEPALIVE, Lane};
+use peer::{KEEPALIVE, Lane, SendBuffer};
 
 use super::context::SocketContext;
-use super::send_buffer::SendBuffer;
 use super::signals::SocketSignals;
 use super::sink::PeerSink;
 use crate::runtime::Stream;
@@ -71,10 +70,9 @@ impl PeerSocket {
         self.queue.borrow().len_bytes()
     }
 
-    /// Queues `chunks`, which must hold whole frames.
-    pub(super) fn push(&self, chunks: impl IntoIterator<Item = Bytes>) {
-        let mut queue = self.queue.borrow_mut();
-        chunks.into_iter().for_each(|chunk| queue.push(chunk));
+    /// Lets `append` add whole messages to the queue.
+    pub(super) fn append(&self, append: impl FnOnce(&mut SendBuffer)) {
+        append(&mut self.queue.borrow_mut());
     }
 
     /// Sends as much as the socket accepts without blocking. The socket's task sends the rest.
@@ -162,10 +160,10 @@ impl PeerSocket {
     fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let (mut queue, mut stream) = (self.queue.borrow_mut(), self.stream.borrow_mut());
         if self.signals.take_keepalive() && queue.len_bytes() == 0 {
-            queue.push(Bytes::from_static(&KEEPALIVE));
+            queue.extend(&KEEPALIVE);
         }
-        ready!(queue.poll_drain(|bytes| {
-            let sent = ready!(Pin::new(&mut *stream).poll_write(context, bytes))?;
+        ready!(queue.poll_drain(|segments| {
+            let sent = ready!(Pin::new(&mut *stream).poll_write_vectored(context, segments))?;
             self.series.sent_bytes.inc_by(sent as u64);
             Poll::Ready(Ok(sent))
         }))?;
@@ -180,8 +178,7 @@ impl PeerSocket {
         buffer: &mut [u8],
         input: &mut BytesMut,
     ) -> Poll<io::Result<usize>> {
-        let len = ready!(Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buffer))?;
-        input.extend_from_slice(&buffer[..len]);
+        let len = ready!(self.stream.borrow_mut().poll_append(context, buffer, input))?;
         Poll::Ready(if len == 0 { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(len) })
     }
 }

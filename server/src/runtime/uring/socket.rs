@@ -4,13 +4,13 @@
 //! reading from a client that the server has paused, and backpressure relies on leaving such input in the
 //! kernel. A request costs one receive and its response one send; the poll is submitted once per connection.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendFlags, SocketFlags, accept_with, recv, send};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, SocketFlags, accept_with, recv, send, sendmsg};
 
 use super::current_ring;
 use super::ring::{Readiness, Ring};
@@ -57,9 +57,13 @@ impl Socket {
     pub(in crate::runtime) fn poll_write(
         &self,
         context: &mut Context<'_>,
-        bytes: &[u8],
+        segments: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match send(&self.socket, bytes, SendFlags::NOSIGNAL) {
+        let sent = match segments {
+            [bytes] => send(&self.socket, bytes, SendFlags::NOSIGNAL),
+            _ => sendmsg(&self.socket, segments, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL),
+        };
+        match sent {
             Err(Errno::AGAIN) => {
                 self.readiness.writer.set(context.waker());
                 self.ring.watch(self.socket.as_fd(), &self.readiness);
