@@ -11,6 +11,7 @@
 mod authorize;
 pub(crate) mod passwords;
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use engine::auth::Principal;
@@ -29,7 +30,7 @@ use crate::route::Method;
 pub(crate) struct Credentials {
     token: Option<String>,
     /// Common name in the client certificate of the call's connection.
-    pub common_name: Option<String>,
+    pub common_name: Option<Arc<str>>,
     /// Whether the member itself makes the call. Nothing that a client sends can set this.
     is_member: bool,
     /// Whether a frontend thread has found the token to be invalid, so that the replica thread need not
@@ -110,7 +111,7 @@ impl Credentials {
     #[inline]
     pub(crate) fn from_call(
         is_member: bool,
-        common_name: Option<&String>,
+        common_name: Option<&Arc<str>>,
         metadata: &Metadata,
     ) -> Credentials {
         let token = metadata.auth_token().map(|token| String::from_utf8_lossy(token).into_owned());
@@ -127,7 +128,7 @@ impl Credentials {
     pub(crate) fn from_parts(token: Option<&[u8]>, common_name: Option<&str>) -> Credentials {
         Credentials {
             token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
-            common_name: common_name.map(str::to_owned),
+            common_name: common_name.map(Arc::from),
             is_member: false,
             is_rejected: false,
         }
@@ -146,7 +147,7 @@ impl Credentials {
 
     /// Returns the bytes that a copy of the credentials holds on the heap.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.token.iter().chain(&self.common_name).map(String::len).sum()
+        self.token.as_deref().into_iter().chain(self.common_name.as_deref()).map(str::len).sum()
     }
 }
 
@@ -216,7 +217,7 @@ impl Authenticator {
             "a missing token was rejected"
         );
         let name = match (&credentials.token, &mut self.verifier) {
-            (None, _) => credentials.common_name.clone(),
+            (None, _) => credentials.common_name.as_deref().map(str::to_owned),
             (Some(_), _) if credentials.is_rejected => return Err(ApiError::InvalidAuthToken),
             (Some(token), Some(verifier)) => {
                 let claims = verifier.verify(token, config.clock.unix_seconds(now));

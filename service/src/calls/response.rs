@@ -146,12 +146,12 @@ fn fill_message(
     store: &impl ReadStore,
 ) -> Result<(), TurnEnd> {
     loop {
-        out.scratch.clear();
-        let fill = encoder.fill(&StoreRecords(store), out.scratch, out.turn.capacity);
-        out.turn.capacity -= out.scratch.len();
-        if !out.scratch.is_empty() {
-            out.server.push_chunk(out.call, |buffer| buffer.extend_from_slice(out.scratch));
-        }
+        let mut fill = FillStatus::Full;
+        out.server.push_chunk(out.call, |buffer| {
+            let start = buffer.len();
+            fill = encoder.fill(&StoreRecords(store), buffer, out.turn.capacity);
+            out.turn.capacity -= buffer.len() - start;
+        });
         match fill {
             FillStatus::Done => return Ok(()),
             FillStatus::Full => return Err(TurnEnd::Paused),

@@ -2,6 +2,7 @@
 
 use core::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use net::grpc::CallId;
@@ -27,7 +28,7 @@ pub(crate) struct Connection {
     pub(super) delays_shutdown: bool,
     /// Common name of the client certificate, if client certificate authentication is enabled. For a
     /// delegated local call, the name of its user.
-    pub common_name: Option<String>,
+    pub common_name: Option<Arc<str>>,
     pub user_label: UserLabel,
     /// Whether the connection has opened a `LeaseKeepAlive` stream.
     pub renews_leases: bool,

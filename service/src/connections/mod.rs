@@ -149,7 +149,7 @@ impl Connections {
             let connection =
                 Connection::new(Transport::Local(server, source.client), is_internal, source.remote);
             let mut connection = Box::new(Connection {
-                common_name: user,
+                common_name: user.map(Into::into),
                 is_member,
                 delays_shutdown,
                 base_client: source.client,
@@ -189,7 +189,7 @@ impl Connections {
             connection.base_client = ClientId::named(&common_name);
             self.admission.update_owner(connection);
         }
-        connection.common_name = self.client_cert_auth.then_some(common_name);
+        connection.common_name = self.client_cert_auth.then(|| common_name.into());
     }
 
     /// Returns the user that a verified, DER-encoded client certificate identifies, or `None` if client

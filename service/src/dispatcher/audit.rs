@@ -77,7 +77,7 @@ impl Dispatcher {
         now: Instant,
         conn: ConnId,
         source: &Source,
-        common_name: Option<&String>,
+        common_name: Option<&Arc<str>>,
         event: &Event<'_>,
         store: &impl ReadStore,
     ) {
@@ -89,8 +89,7 @@ impl Dispatcher {
         let Some(mut auditor) = self.open.auditor.take() else { return };
         let (route, credentials) =
             (&ROUTES[usize::from(id.0)], Credentials::from_call(false, common_name, metadata));
-        let mut audited =
-            auditor.begin(Some(conn), route.path, source.remote, common_name.map(String::as_str));
+        let mut audited = auditor.begin(Some(conn), route.path, source.remote, common_name.map(Arc::as_ref));
         audited.set_request(route.method, message, self.config.txn_ops_max);
         // The call may be rejected or cancelled before it is authenticated for its handler.
         self.name_caller(now, &mut audited, route.method, &credentials, store);

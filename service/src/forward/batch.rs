@@ -76,7 +76,9 @@ pub struct CallHead {
 impl CallHead {
     /// Takes the caller that the frontend thread has determined, unless users or roles have changed since.
     pub(crate) fn take_caller(&mut self, auth: &Auth) -> Option<Caller> {
-        let Some(identity) = self.identity.as_deref_mut() else { return Some(Caller::Anonymous) };
+        let identity =
+            self.identity.as_deref_mut().filter(|identity| auth.enabled || identity.credentials.is_member());
+        let Some(identity) = identity else { return Some(Caller::Anonymous) };
         let (caller, revision) = identity.authenticated.take()?;
         (auth.enabled && auth.revision == revision).then_some(caller)
     }
@@ -166,11 +168,13 @@ impl<T> Batch<T> {
 pub(super) struct Backlog<T> {
     full: VecDeque<Batch<T>>,
     newest: Batch<T>,
+    /// An empty batch whose buffers are used when the newest one is full.
+    spare: Batch<T>,
 }
 
 impl<T> Default for Backlog<T> {
     fn default() -> Backlog<T> {
-        Backlog { full: VecDeque::new(), newest: Batch::default() }
+        Backlog { full: VecDeque::new(), newest: Batch::default(), spare: Batch::default() }
     }
 }
 
@@ -182,7 +186,7 @@ impl<T> Backlog<T> {
         let end = self.newest.data.len();
         self.newest.items.push_back(Item { call, kind, data: start..end });
         if self.newest.is_full() {
-            self.full.push_back(std::mem::take(&mut self.newest));
+            self.full.push_back(std::mem::replace(&mut self.newest, std::mem::take(&mut self.spare)));
         }
         end - start
     }
@@ -195,8 +199,7 @@ impl<T> Backlog<T> {
     pub(super) fn poll(&mut self, batch: &mut Batch<T>) -> bool {
         assert!(batch.is_empty(), "the batch still has {} items", batch.len());
         match self.full.pop_front() {
-            Some(full) if self.newest.items.capacity() == 0 => self.newest = std::mem::replace(batch, full),
-            Some(full) => *batch = full,
+            Some(full) => self.spare = std::mem::replace(batch, full),
             None if self.newest.is_empty() => return false,
             None => std::mem::swap(&mut self.newest, batch),
         }
@@ -213,7 +216,7 @@ impl<T> Backlog<T> {
 
     /// Keeps only the items for which `keep` returns `true`, and frees the space of the others.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(CallId, &T) -> bool) {
-        let Backlog { full, newest } = std::mem::take(self);
+        let Backlog { full, newest, .. } = std::mem::take(self);
         for mut batch in full.into_iter().chain([newest]) {
             while let Some((call, kind, data)) = batch.pop() {
                 if keep(call, &kind) {
