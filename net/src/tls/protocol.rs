@@ -63,7 +63,7 @@ impl Protocol {
     /// suite.
     pub fn new(options: &TlsOptions) -> Result<(Protocol, Vec<String>), SuiteError> {
         let mut provider = CryptoProvider { kx_groups: GROUPS.to_vec(), ..aws_lc_rs::default_provider() };
-        // Like Go, prefer AES-128 to AES-256. The client's order decides, so this applies to peers and to the subcommands.
+        // Like Go, prefer AES-128 to AES-256. The sort is stable, so ChaCha20 stays behind both.
         provider
             .cipher_suites
             .sort_by_key(|suite| suite.suite().as_str().is_none_or(|name| !name.contains("AES_128")));

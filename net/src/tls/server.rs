@@ -6,7 +6,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use rustls::{NamedGroup, ServerConfig};
+use rustls::{CipherSuite, NamedGroup, ServerConfig};
 
 use super::protocol::Protocol;
 use super::verifier::ClientVerifier;
@@ -17,21 +17,12 @@ const FAST_GROUPS: [NamedGroup; 2] = [NamedGroup::X25519, NamedGroup::secp256r1]
 /// A TLS server configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// The configurations for a client that supports one of [`FAST_GROUPS`], which lack the group P-384.
+    /// The configuration for a client that supports one of [`FAST_GROUPS`], which lacks the group P-384.
     ///
     /// rustls 0.23.49 prefers P-384 to those whenever both sides support it, even if the client has sent a key share for
     /// another group. That costs a round trip and most of a handshake's CPU time, and Go's server does not do it.
-    fast_groups: AlpnConfigs,
-    all_groups: AlpnConfigs,
-}
-
-/// Two configurations that differ only in the application protocol.
-#[derive(Clone, Debug)]
-struct AlpnConfigs {
-    /// Negotiates HTTP/2 through ALPN, and rejects a client that offers only other protocols.
-    http2: Arc<ServerConfig>,
-    /// Negotiates no protocol, so the client uses HTTP/1.1.
-    no_alpn: Arc<ServerConfig>,
+    fast_groups: Arc<ServerConfig>,
+    all_groups: Arc<ServerConfig>,
 }
 
 impl Server {
@@ -50,29 +41,28 @@ impl Server {
             Some(client_verifier) => Arc::new(client_verifier),
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let configs = |provider| -> Result<AlpnConfigs, rustls::Error> {
-            let mut no_alpn = ServerConfig::builder_with_provider(provider)
+        let config = |provider| -> Result<Arc<ServerConfig>, rustls::Error> {
+            let mut config = ServerConfig::builder_with_provider(provider)
                 .with_protocol_versions(&protocol.versions)?
                 .with_client_cert_verifier(Arc::clone(&verifier))
                 .with_cert_resolver(Arc::new(SingleCertResolver(Arc::clone(&identity))));
-            no_alpn.session_storage = Arc::new(NoServerSessionStorage {});
-            no_alpn.send_tls13_tickets = 0;
-            let mut http2 = no_alpn.clone();
-            http2.alpn_protocols = vec![HTTP2.to_vec()];
-            Ok(AlpnConfigs { http2: Arc::new(http2), no_alpn: Arc::new(no_alpn) })
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+            Ok(Arc::new(config))
         };
         let mut fast = CryptoProvider::clone(&protocol.provider);
         fast.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
         Ok(Server {
-            fast_groups: configs(Arc::new(fast))?,
-            all_groups: configs(Arc::clone(&protocol.provider))?,
+            fast_groups: config(Arc::new(fast))?,
+            all_groups: config(Arc::clone(&protocol.provider))?,
         })
     }
 
     /// Selects the configuration for a client from its ClientHello.
     ///
     /// Like Go's server, it negotiates no application protocol if the client offers none, or offers HTTP/1.1
-    /// but not HTTP/2.
+    /// but not HTTP/2. It also chooses the cipher suite itself, unless the client's first one shows that its CPU lacks AES
+    /// instructions.
     pub fn config_for(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let mut offered = hello.alpn().into_iter().flatten().peekable();
         let offers_none = offered.peek().is_none();
@@ -83,9 +73,12 @@ impl Server {
         });
         let is_fast =
             hello.named_groups().unwrap_or_default().iter().any(|group| FAST_GROUPS.contains(group));
-        let configs = if is_fast { &self.fast_groups } else { &self.all_groups };
+        let mut config = ServerConfig::clone(if is_fast { &self.fast_groups } else { &self.all_groups });
         let uses_http1 = offers_none || http1 && !http2;
-        Arc::clone(if uses_http1 { &configs.no_alpn } else { &configs.http2 })
+        config.alpn_protocols.extend((!uses_http1).then(|| HTTP2.to_vec()));
+        let first_suite = hello.cipher_suites().iter().find_map(CipherSuite::as_str);
+        config.ignore_client_order = first_suite.is_some_and(|name| name.contains("AES"));
+        Arc::new(config)
     }
 }
 

@@ -179,6 +179,25 @@ fn peers_negotiate_the_same_group_and_cipher_as_those_of_etcd() {
 }
 
 #[test]
+fn server_chooses_aes_128_unless_the_client_prefers_chacha20() {
+    use rustls::crypto::aws_lc_rs::cipher_suite::{
+        TLS13_AES_128_GCM_SHA256 as AES_128, TLS13_AES_256_GCM_SHA384 as AES_256,
+        TLS13_CHACHA20_POLY1305_SHA256 as CHACHA20,
+    };
+    for (offered, chosen) in [
+        (vec![AES_256, CHACHA20, AES_128], AES_128),
+        (vec![CHACHA20, AES_128], CHACHA20),
+        (vec![AES_256], AES_256),
+    ] {
+        let mut client = protocol();
+        Arc::make_mut(&mut client.provider).cipher_suites = offered;
+        client.versions = vec![&rustls::version::TLS13];
+        let session = handshake_between(&client, &protocol(), identity("plain")).unwrap();
+        assert_eq!(session.negotiated_cipher_suite(), Some(chosen));
+    }
+}
+
+#[test]
 fn chains_that_go_accepts_are_accepted() {
     for (presented, trusted) in ACCEPTED {
         for purpose in [Purpose::Client, Purpose::Server] {
@@ -236,6 +255,28 @@ fn every_accepted_kind_can_be_presented_only_with_its_key() {
             let mismatched = CertifiedKey::new(chain(presented), Arc::clone(&identity(key).key));
             let error = handshake(Arc::new(mismatched), version).unwrap_err();
             assert!(describe(&error).contains("invalid signature"), "{presented} {version}: {error}");
+        }
+    }
+}
+
+#[test]
+fn label_of_a_private_key_and_the_optional_fields_of_pkcs8_do_not_matter() {
+    use base64::Engine;
+    use x509_cert::der::{AnyRef, Encode, Tag};
+    for name in ["plain", "rsa", "ed25519", "p521", "p521-sec1"] {
+        let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(pem(name).as_bytes()).unwrap();
+        let mut fields = Vec::<AnyRef<'_>>::from_der(key.secret_der()).unwrap();
+        if name != "p521-sec1" {
+            fields[0] = AnyRef::new(Tag::Integer, &[1]).unwrap();
+            fields.push(AnyRef::from_der(b"\xa1\x04\x03\x02\x00\x07").unwrap());
+        }
+        let text = base64::engine::general_purpose::STANDARD.encode(fields.to_der().unwrap());
+        for label in ["PRIVATE KEY", "EC PRIVATE KEY"] {
+            let file = format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n");
+            assert!(
+                parse_key_pair(pem(name).as_bytes(), file.as_bytes(), &protocol()).is_ok(),
+                "{name} {label}"
+            );
         }
     }
 }
