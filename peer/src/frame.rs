@@ -38,6 +38,10 @@ pub const FRAME_LEN_MAX: usize = 256 << 20;
 /// receiver allocate much memory.
 const RESERVED_LEN_MAX: usize = 4 << 20;
 
+/// The space that is reserved behind an incomplete frame. The read that completes the frame often includes the start of
+/// the next ones, and the whole frame would be moved if they did not fit.
+const FOLLOWING_LEN: usize = 64 << 10;
+
 /// The payloads that form the data section of a frame.
 pub(crate) enum Data<'a> {
     /// The data of each log entry.
@@ -114,7 +118,9 @@ pub(crate) fn read(input: &mut BytesMut) -> Result<Option<(Bytes, Bytes)>, Malfo
     }
     let missing = (len as usize).saturating_sub(input.len());
     if missing > 0 {
-        input.reserve(missing.min(RESERVED_LEN_MAX));
+        if input.capacity() < len as usize {
+            input.reserve((missing + FOLLOWING_LEN).min(RESERVED_LEN_MAX));
+        }
         return Ok(None);
     }
     let mut frame = input.split_to(len as usize).freeze();

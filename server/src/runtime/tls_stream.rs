@@ -100,7 +100,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                     break;
                 }
                 unread = 0..ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
-                out.reserve(unread.len());
+                // Otherwise the caller has made room for the rest of an incomplete message.
+                if out.is_empty() {
+                    out.reserve(unread.len());
+                }
             }
             unread.start += self.session.read_tls(&mut &buffer[unread.clone()])?;
             self.process()?;
