@@ -168,13 +168,11 @@ impl<T> Batch<T> {
 pub(super) struct Backlog<T> {
     full: VecDeque<Batch<T>>,
     newest: Batch<T>,
-    /// An empty batch whose buffers are used when the newest one is full.
-    spare: Batch<T>,
 }
 
 impl<T> Default for Backlog<T> {
     fn default() -> Backlog<T> {
-        Backlog { full: VecDeque::new(), newest: Batch::default(), spare: Batch::default() }
+        Backlog { full: VecDeque::new(), newest: Batch::default() }
     }
 }
 
@@ -186,7 +184,7 @@ impl<T> Backlog<T> {
         let end = self.newest.data.len();
         self.newest.items.push_back(Item { call, kind, data: start..end });
         if self.newest.is_full() {
-            self.full.push_back(std::mem::replace(&mut self.newest, std::mem::take(&mut self.spare)));
+            self.full.push_back(std::mem::take(&mut self.newest));
         }
         end - start
     }
@@ -199,7 +197,8 @@ impl<T> Backlog<T> {
     pub(super) fn poll(&mut self, batch: &mut Batch<T>) -> bool {
         assert!(batch.is_empty(), "the batch still has {} items", batch.len());
         match self.full.pop_front() {
-            Some(full) => self.spare = std::mem::replace(batch, full),
+            Some(full) if self.newest.items.capacity() == 0 => self.newest = std::mem::replace(batch, full),
+            Some(full) => *batch = full,
             None if self.newest.is_empty() => return false,
             None => std::mem::swap(&mut self.newest, batch),
         }
@@ -216,7 +215,7 @@ impl<T> Backlog<T> {
 
     /// Keeps only the items for which `keep` returns `true`, and frees the space of the others.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(CallId, &T) -> bool) {
-        let Backlog { full, newest, .. } = std::mem::take(self);
+        let Backlog { full, newest } = std::mem::take(self);
         for mut batch in full.into_iter().chain([newest]) {
             while let Some((call, kind, data)) = batch.pop() {
                 if keep(call, &kind) {
