@@ -2,7 +2,8 @@
 //!
 //! For a put, a get and a list, it counts instructions, allocations, bytes written and system calls, and
 //! compares them with [`CEILINGS`]. The first three come from a member that runs in this process on fixed
-//! input (`in_process`), and the system calls from a real server (`system_calls`).
+//! input (`in_process`), and the system calls from a real server (`system_calls`). For an update in a cluster of three
+//! real members, it counts allocations and copied bytes (`update`).
 //!
 //! This is a program of its own because `allocation_counter` replaces the global allocator.
 
@@ -10,6 +11,7 @@ mod in_process;
 mod instructions;
 mod request;
 mod system_calls;
+mod update;
 
 use std::error::Error;
 use std::process::ExitCode;
@@ -34,8 +36,18 @@ const CEILINGS: [(Request, [f64; 5]); 3] = [
     (Request::List, [4_400_000.0, 27.0, 0.0, 10.0, 10.0]),
 ];
 
-/// Prints the instructions, allocations, bytes written and system calls of a put, a get and a list, and fails
-/// if one of them exceeds its ceiling. Requires valgrind, strace and a build of the server.
+/// The quantities that are counted for an update.
+const UPDATE_COLUMNS: [&str; 2] = ["allocations", "copies of the value"];
+
+/// The highest accepted counts for an update, in the order of [`UPDATE_COLUMNS`], by the number of updates in flight.
+///
+/// They depend on how the updates are batched, and should be about 20% above the current values. The copies are those of
+/// the `dev` profile, in which each iteration of an event loop also moves some large structures.
+const UPDATE_CEILINGS: [(usize, [f64; 2]); 2] = [(1, [140.0, 86.0]), (64, [44.0, 31.5])];
+
+/// Prints the instructions, allocations, bytes written and system calls of a put, a get and a list, and the allocations
+/// and copies of an update. Fails if one of them exceeds its ceiling. Requires valgrind, strace, a C compiler and a build
+/// of the server.
 #[derive(Debug, Parser)]
 #[command(name = "counts")]
 struct Args {
@@ -62,7 +74,20 @@ fn main() -> ExitCode {
 fn check() -> Result<(), Box<dyn Error>> {
     let server = Binary::subject()?;
     let mut exceeded = 0;
-    println!("{:8}{:24}{:>12}{:>12}", "request", "count", "measured", "ceiling");
+    println!("{:20}{:24}{:>12}{:>12}", "request", "count", "measured", "ceiling");
+    let mut report = |request: &str, column: &str, count: f64, ceiling: f64| {
+        let applies = column != COLUMNS[0] || cfg!(target_arch = "x86_64");
+        let is_exceeded = applies && count > ceiling;
+        exceeded += usize::from(is_exceeded);
+        let verdict = if is_exceeded { "  EXCEEDED" } else { "" };
+        println!("{request:20}{column:24}{count:12.1}{ceiling:12.1}{verdict}");
+    };
+    for (clients, ceilings) in UPDATE_CEILINGS {
+        let counts = update::measure(&server, clients)?;
+        for ((column, count), ceiling) in UPDATE_COLUMNS.into_iter().zip(counts).zip(ceilings) {
+            report(&format!("update, {clients} at once"), column, count, ceiling);
+        }
+    }
     for (request, ceilings) in CEILINGS {
         let usage = in_process::measure(request)?;
         let counts = [
@@ -73,11 +98,7 @@ fn check() -> Result<(), Box<dyn Error>> {
             system_calls::measure(&server, "epoll", request)?,
         ];
         for ((column, count), ceiling) in COLUMNS.into_iter().zip(counts).zip(ceilings) {
-            let applies = column != COLUMNS[0] || cfg!(target_arch = "x86_64");
-            let is_exceeded = applies && count > ceiling;
-            exceeded += usize::from(is_exceeded);
-            let verdict = if is_exceeded { "  EXCEEDED" } else { "" };
-            println!("{:8}{column:24}{count:12.1}{ceiling:12.1}{verdict}", request.name());
+            report(&request.name(), column, count, ceiling);
         }
     }
     if exceeded > 0 {
