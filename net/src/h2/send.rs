@@ -321,9 +321,12 @@ impl Sender {
 
     /// Returns the next writable stream and the number of bytes that it should write. A stream is reported
     /// once for each call to [`Self::want_writable`].
+    ///
+    /// Bytes that have been sent count against the output's limit until they leave the buffer. Refilling behind them
+    /// would double the memory that a slow reader takes, and its unsent bytes would have to be moved to the front.
     pub(super) fn poll_writable(&mut self, streams: &mut Streams) -> Option<(StreamKey, usize)> {
         loop {
-            let capacity = self.window.available().min(OUTPUT_HIGH_BYTES.saturating_sub(self.out.len()));
+            let capacity = self.window.available().min(OUTPUT_HIGH_BYTES.saturating_sub(self.out.buf.len()));
             if capacity == 0 {
                 return None;
             }
@@ -382,7 +385,7 @@ const OPEN_FRAME_LEN_MAX: usize = PAYLOAD_LEN_MAX / 2;
 
 /// High-water mark of the output. At or above it, new data is queued on its stream and no stream is reported
 /// as writable.
-pub(super) const OUTPUT_HIGH_BYTES: usize = 256 << 10;
+const OUTPUT_HIGH_BYTES: usize = 256 << 10;
 /// Capacity that the output buffer retains when it is empty.
 const OUTPUT_RETAINED_BYTES_MAX: usize = 2 * OUTPUT_HIGH_BYTES;
 
@@ -518,6 +521,26 @@ mod tests {
         assert!(sender.window.adjust(100_000) && streams.expect_mut(first).send_window.adjust(7));
         sender.on_window(&mut streams, first);
         assert_eq!(sender.poll_writable(&mut streams), Some((first, 7)));
+    }
+
+    #[test]
+    fn output_for_a_slow_reader_stays_near_the_high_water_mark() {
+        for read_len in [1000, 60_000, OUTPUT_HIGH_BYTES - 1] {
+            let (mut sender, mut streams, keys) = set_up(1 << 30, 1);
+            assert!(sender.window.adjust(1 << 30));
+            let mut received = 0;
+            while received < 8 * OUTPUT_HIGH_BYTES {
+                sender.want_writable(&mut streams, keys[0]);
+                if let Some((key, capacity)) = sender.poll_writable(&mut streams) {
+                    sender.data(&mut streams, key, |buf| buf.resize(buf.len() + capacity, 0));
+                }
+                assert!(sender.out.buf.len() < OUTPUT_HIGH_BYTES + 1024, "{} bytes", sender.out.buf.len());
+                let len = sender.out.pending().len().min(read_len);
+                assert_ne!(len, 0, "the response has stalled after {received} bytes");
+                sender.out.consume(len);
+                received += len;
+            }
+        }
     }
 
     #[test]
