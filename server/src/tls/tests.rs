@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
 
+use bytes::BytesMut;
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_lite::future;
 use net::tls::protocol::{Protocol, TlsOptions};
@@ -20,6 +21,10 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 async fn read(stream: &mut Stream, buffer: &mut [u8]) -> usize {
     poll_fn(|context| Pin::new(&mut *stream).poll_read(context, buffer)).await.unwrap()
+}
+
+async fn append(stream: &mut Stream, buffer: &mut [u8], out: &mut BytesMut) -> usize {
+    poll_fn(|context| stream.poll_append(context, buffer, out)).await.unwrap()
 }
 
 async fn write(stream: &mut Stream, mut bytes: &[u8]) {
@@ -86,7 +91,16 @@ async fn echo_over_tls(runtime: Runtime, files: (TlsFiles, TlsConfigs), log: &Lo
             received.extend_from_slice(&buffer[..len]);
         }
         assert!(received == bytes, "a message of {len} bytes was corrupted in transit");
+
+        write(&mut stream, &bytes).await;
+        let mut appended = BytesMut::new();
+        while appended.len() < bytes.len() {
+            assert_ne!(append(&mut stream, &mut buffer, &mut appended).await, 0);
+        }
+        assert!(appended == bytes, "an appended message of {len} bytes was corrupted in transit");
     }
+    poll_fn(|context| Pin::new(&mut stream).poll_close(context)).await.unwrap();
+    assert_eq!(append(&mut stream, &mut [0; 100], &mut BytesMut::new()).await, 0);
 }
 
 /// Runs `test` once on each I/O backend, with a self-signed certificate for `localhost`.
