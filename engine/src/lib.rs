@@ -77,7 +77,8 @@
 //! - [`offline`] verifies and exports the data directory of a stopped member.
 //! - [`types`] defines revisions, sequence numbers and other identifiers. [`key_range`], [`caller`] and
 //!   [`progress`] define further types that several modules share.
-//! - [`checkpoint_meta`] and [`wire`] are encodings that the store, the replica and the offline tools share.
+//! - [`checkpoint_meta`], [`crc`] and [`wire`] are encodings and checksums that the store, the replica and the
+//!   offline tools share.
 
 #![forbid(unsafe_code)]
 
@@ -86,6 +87,7 @@ pub mod auth;
 pub mod caller;
 pub mod checkpoint_meta;
 pub mod command;
+pub mod crc;
 pub mod error;
 pub mod key_range;
 pub mod lease;

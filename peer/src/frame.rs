@@ -17,7 +17,7 @@
 //! does not wait for data that a corrupt length announces.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use engine::mvcc::hash_parts;
+use engine::crc;
 use raft::Entry;
 
 use super::{Malformed, SendBuffer};
@@ -86,7 +86,7 @@ pub(crate) fn write(table: &[u8], data: &Data<'_>, data_crc: u32, out: &mut Send
     let mut fields = &mut head[..];
     fields.put_u32_le(table.len() as u32);
     fields.put_u32_le(data_len as u32);
-    fields.put_u32_le(hash_parts::append(crc32c::crc32c(table), data_crc, data_len as u32));
+    fields.put_u32_le(crc::combine(crc32c::crc32c(table), data_crc, data_len as u32));
     let head_crc = crc32c::crc32c(&head[..12]);
     head[12..].copy_from_slice(&head_crc.to_le_bytes());
     out.extend(&head);

@@ -1,6 +1,6 @@
 //! Stores what HashKV and the layout of a snapshot need to know about each record, apart from its value.
 //!
-//! The CRC of a concatenation follows from the CRCs and lengths of its parts (see `crc32_combine` in zlib). A
+//! The CRC of a concatenation follows from the CRCs and lengths of its parts (see [`crc`]). A
 //! *hash part* is the CRC-32C and the length of one row of etcd's `key` bucket. With the parts in the index, the
 //! hash of a compaction reads no value, and neither does the first pass of a snapshot.
 //!
@@ -28,41 +28,10 @@ use crate::mvcc::index::IndexView;
 use crate::mvcc::index::layout::VALUE_INLINE_MAX;
 use crate::mvcc::index::table::Table;
 use crate::types::{Revision, Seq};
-use crate::wire;
+use crate::{crc, wire};
 
 /// The length of the longest entry, in bytes.
 const ENTRY_BYTES_MAX: usize = 10 + 10 + 10 + 5 + 4;
-
-/// The CRC-32C polynomial, with the coefficient of x^0 in the highest bit.
-const POLYNOMIAL: u32 = 0x82f6_3b78;
-
-/// `SHIFTS[i][n]` is x^(8 · n · 256^i) modulo the polynomial. A CRC that is multiplied by it moves past n · 256^i
-/// bytes.
-static SHIFTS: [[u32; 256]; 4] = {
-    let mut shifts = [[1 << 31; 256]; 4];
-    let (mut step, mut i) = (1 << (31 - 8), 0);
-    while i < shifts.len() {
-        let mut n = 1;
-        while n < 256 {
-            shifts[i][n] = multiply(shifts[i][n - 1], step);
-            n += 1;
-        }
-        step = multiply(shifts[i][255], step);
-        i += 1;
-    }
-    shifts
-};
-
-/// Multiplies two polynomials modulo [`POLYNOMIAL`].
-const fn multiply(a: u32, mut b: u32) -> u32 {
-    let (mut product, mut bit) = (0, 32);
-    while bit > 0 {
-        bit -= 1;
-        product ^= b & (a >> bit & 1).wrapping_neg();
-        b = b >> 1 ^ POLYNOMIAL & (b & 1).wrapping_neg();
-    }
-    product
-}
 
 /// The checksum and the size of one row of etcd's `key` bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,17 +57,8 @@ impl HashPart {
 
     /// Returns the CRC-32C of some data followed by this row, given the CRC-32C `hash` of that data.
     pub fn append_to(&self, hash: u32) -> u32 {
-        append(hash, self.crc, self.row_len())
+        crc::combine(hash, self.crc, self.row_len())
     }
-}
-
-/// Returns the CRC-32C of data whose own is `hash`, followed by `len` bytes whose own is `crc`.
-///
-/// `crc32c::crc32c_combine` gives the same result, but builds its tables anew in every call.
-pub fn append(hash: u32, crc: u32, len: u32) -> u32 {
-    let digits = len.to_le_bytes().into_iter().zip(&SHIFTS);
-    let shifts = digits.filter(|(digit, _)| *digit != 0).map(|(digit, shifts)| shifts[usize::from(digit)]);
-    shifts.fold(hash, multiply) ^ crc
 }
 
 /// The previous record of a record's key.

@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
+use crate::crc;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash_parts::{self, HashPart, Predecessor, RecordPart};
 use crate::mvcc::range::Progress;
@@ -66,14 +67,14 @@ impl Run {
     fn total(&mut self, budget: &mut Budget) -> Checksum {
         let crc = *self.crc.get_or_insert_with(|| {
             budget.pay(self.rows.len() as u32);
-            self.rows.iter().fold(0, |crc, (_, row)| hash_parts::append(crc, row.crc, row.len))
+            self.rows.iter().fold(0, |crc, (_, row)| crc::combine(crc, row.crc, row.len))
         });
         Checksum { crc, len: self.len }
     }
 
     /// Accounts for appended rows whose checksum is `total`.
     fn on_appended(&mut self, total: Checksum) {
-        self.crc = self.crc.map(|crc| hash_parts::append(crc, total.crc, total.len));
+        self.crc = self.crc.map(|crc| crc::combine(crc, total.crc, total.len));
         self.len += total.len;
     }
 }
@@ -220,7 +221,7 @@ impl KeptRowsUpdate {
                 }
                 Stage::Combining if let Some(mut run) = self.old.runs.pop_front() => {
                     let total = run.total(budget);
-                    self.hash = hash_parts::append(self.hash, total.crc, total.len);
+                    self.hash = crc::combine(self.hash, total.crc, total.len);
                     self.old.count -= run.rows.len() as u64;
                     self.new.push_run(run, total);
                     Stage::Combining
