@@ -193,22 +193,8 @@ fn encode_range(out: &mut impl BufMut, range: &Range<'_>) {
         u8::from(range.serializable) | u8::from(range.keys_only) << 1 | u8::from(range.count_only) << 2;
     out.put_u8(flags);
     encode_key_range(out, &range.keys);
-    let order = match range.order {
-        SortOrder::None => 0,
-        SortOrder::Ascend => 1,
-        SortOrder::Descend => 2,
-        SortOrder::Unknown(n) => n,
-    };
-    let target = match range.target {
-        SortTarget::Key => 0,
-        SortTarget::Version => 1,
-        SortTarget::Create => 2,
-        SortTarget::Mod => 3,
-        SortTarget::Value => 4,
-        SortTarget::Unknown(n) => n,
-    };
-    out.put_slice(&order.to_le_bytes());
-    out.put_slice(&target.to_le_bytes());
+    out.put_slice(&range.order.number().to_le_bytes());
+    out.put_slice(&range.target.number().to_le_bytes());
     let Filter { min_mod, max_mod, min_create, max_create } = range.filter;
     for number in [range.limit, range.revision, min_mod, max_mod, min_create, max_create] {
         out.put_slice(&number.to_le_bytes());
@@ -253,14 +239,7 @@ fn encode_op(out: &mut impl BufMut, op: &Op<'_>) {
 
 fn encode_compare(out: &mut impl BufMut, compare: &Compare<'_>) {
     encode_key_range(out, &compare.keys);
-    let result = match compare.result {
-        CompareResult::Equal => 0,
-        CompareResult::Greater => 1,
-        CompareResult::Less => 2,
-        CompareResult::NotEqual => 3,
-        CompareResult::Unknown(n) => n,
-    };
-    out.put_slice(&result.to_le_bytes());
+    out.put_slice(&compare.result.number().to_le_bytes());
     let (target, number) = match compare.target {
         CompareTarget::Version(n) => (0, n),
         CompareTarget::Create(n) => (1, n),
@@ -458,20 +437,8 @@ impl<'a> Reader<'a> {
             return Err(Undecodable);
         }
         let keys = self.key_range()?;
-        let order = match self.i32()? {
-            0 => SortOrder::None,
-            1 => SortOrder::Ascend,
-            2 => SortOrder::Descend,
-            n => SortOrder::Unknown(n),
-        };
-        let target = match self.i32()? {
-            0 => SortTarget::Key,
-            1 => SortTarget::Version,
-            2 => SortTarget::Create,
-            3 => SortTarget::Mod,
-            4 => SortTarget::Value,
-            n => SortTarget::Unknown(n),
-        };
+        let order = SortOrder::from_number(self.i32()?);
+        let target = SortTarget::from_number(self.i32()?);
         let (limit, revision) = (self.i64()?, self.i64()?);
         let filter = Filter {
             min_mod: self.i64()?,
@@ -520,13 +487,7 @@ impl<'a> Reader<'a> {
 
     fn compare(&mut self) -> Result<Compare<'a>, Undecodable> {
         let keys = self.key_range()?;
-        let result = match self.i32()? {
-            0 => CompareResult::Equal,
-            1 => CompareResult::Greater,
-            2 => CompareResult::Less,
-            3 => CompareResult::NotEqual,
-            n => CompareResult::Unknown(n),
-        };
+        let result = CompareResult::from_number(self.i32()?);
         let target = match self.i32()? {
             0 => CompareTarget::Version(self.i64()?),
             1 => CompareTarget::Create(self.i64()?),

@@ -24,6 +24,28 @@ pub enum SortOrder {
     Unknown(i32),
 }
 
+impl SortOrder {
+    /// Returns the value that has `number` in etcd's `rpc.proto`.
+    pub fn from_number(number: i32) -> SortOrder {
+        match number {
+            0 => SortOrder::None,
+            1 => SortOrder::Ascend,
+            2 => SortOrder::Descend,
+            other => SortOrder::Unknown(other),
+        }
+    }
+
+    /// Returns the number of this value in etcd's `rpc.proto`, which [commands](crate::command) also store.
+    pub fn number(self) -> i32 {
+        match self {
+            SortOrder::None => 0,
+            SortOrder::Ascend => 1,
+            SortOrder::Descend => 2,
+            SortOrder::Unknown(other) => other,
+        }
+    }
+}
+
 /// The field by which a range response is sorted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SortTarget {
@@ -40,6 +62,32 @@ pub enum SortTarget {
     Value,
     /// An undefined enum value. Validation rejects it.
     Unknown(i32),
+}
+
+impl SortTarget {
+    /// Returns the value that has `number` in etcd's `rpc.proto`.
+    pub fn from_number(number: i32) -> SortTarget {
+        match number {
+            0 => SortTarget::Key,
+            1 => SortTarget::Version,
+            2 => SortTarget::Create,
+            3 => SortTarget::Mod,
+            4 => SortTarget::Value,
+            other => SortTarget::Unknown(other),
+        }
+    }
+
+    /// Returns the number of this value in etcd's `rpc.proto`, which [commands](crate::command) also store.
+    pub fn number(self) -> i32 {
+        match self {
+            SortTarget::Key => 0,
+            SortTarget::Version => 1,
+            SortTarget::Create => 2,
+            SortTarget::Mod => 3,
+            SortTarget::Value => 4,
+            SortTarget::Unknown(other) => other,
+        }
+    }
 }
 
 /// A request to read keys at one revision (etcd's `RangeRequest`).
@@ -189,6 +237,30 @@ pub enum CompareResult {
     NotEqual,
     /// An undefined enum value. It holds for any two operands.
     Unknown(i32),
+}
+
+impl CompareResult {
+    /// Returns the value that has `number` in etcd's `rpc.proto`.
+    pub fn from_number(number: i32) -> CompareResult {
+        match number {
+            0 => CompareResult::Equal,
+            1 => CompareResult::Greater,
+            2 => CompareResult::Less,
+            3 => CompareResult::NotEqual,
+            other => CompareResult::Unknown(other),
+        }
+    }
+
+    /// Returns the number of this value in etcd's `rpc.proto`, which [commands](crate::command) also store.
+    pub fn number(self) -> i32 {
+        match self {
+            CompareResult::Equal => 0,
+            CompareResult::Greater => 1,
+            CompareResult::Less => 2,
+            CompareResult::NotEqual => 3,
+            CompareResult::Unknown(other) => other,
+        }
+    }
 }
 
 /// The field that a [`Compare`] examines, with the given value (zero or empty if the client omitted it).

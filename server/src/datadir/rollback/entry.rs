@@ -7,9 +7,7 @@ use engine::auth::{AuthRequest, Principal};
 use engine::command::{self, Command};
 use engine::membership::MemberChange;
 use engine::offline::rollback::Action;
-use engine::request::{
-    Compare, CompareResult, CompareTarget, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
-};
+use engine::request::{Compare, CompareTarget, DeleteRange, Op, Put, Range, Txn, Write};
 use engine::types::Member;
 use serde_json::json;
 
@@ -131,27 +129,13 @@ fn delete_range(delete: &DeleteRange<'_>) -> Message {
 }
 
 fn range(range: &Range<'_>) -> Message {
-    let order = match range.order {
-        SortOrder::None => 0,
-        SortOrder::Ascend => 1,
-        SortOrder::Descend => 2,
-        SortOrder::Unknown(number) => number,
-    };
-    let target = match range.target {
-        SortTarget::Key => 0,
-        SortTarget::Version => 1,
-        SortTarget::Create => 2,
-        SortTarget::Mod => 3,
-        SortTarget::Value => 4,
-        SortTarget::Unknown(number) => number,
-    };
     Message::new()
         .bytes(1, range.keys.key)
         .optional_bytes(2, range.keys.range_end())
         .integer(3, range.limit)
         .integer(4, range.revision)
-        .integer(5, order)
-        .integer(6, target)
+        .integer(5, range.order.number())
+        .integer(6, range.target.number())
         .integer(7, range.serializable)
         .integer(8, range.keys_only)
         .integer(9, range.count_only)
@@ -188,14 +172,7 @@ fn op(operation: &Op<'_>) -> Message {
 }
 
 fn compare(compare: &Compare<'_>) -> Message {
-    let result = match compare.result {
-        CompareResult::Equal => 0,
-        CompareResult::Greater => 1,
-        CompareResult::Less => 2,
-        CompareResult::NotEqual => 3,
-        CompareResult::Unknown(number) => number,
-    };
-    let message = Message::new().integer(1, result).bytes(3, compare.keys.key);
+    let message = Message::new().integer(1, compare.result.number()).bytes(3, compare.keys.key);
     let message = match compare.target {
         CompareTarget::Version(version) => message.integer(4, version),
         CompareTarget::Create(revision) => message.integer(2, 1).integer(5, revision),

@@ -37,8 +37,8 @@ pub fn decode_range(bytes: &[u8]) -> Result<Range<'_>, Malformed> {
             2 => range_end = fields.bytes(tag, "RangeEnd")?,
             3 => range.limit = fields.int64(tag, "Limit")?,
             4 => range.revision = fields.int64(tag, "Revision")?,
-            5 => range.order = sort_order(fields.enumeration(tag, "SortOrder")?),
-            6 => range.target = sort_target(fields.enumeration(tag, "SortTarget")?),
+            5 => range.order = SortOrder::from_number(fields.enumeration(tag, "SortOrder")?),
+            6 => range.target = SortTarget::from_number(fields.enumeration(tag, "SortTarget")?),
             7 => range.serializable = fields.boolean(tag, "Serializable")?,
             8 => range.keys_only = fields.boolean(tag, "KeysOnly")?,
             9 => range.count_only = fields.boolean(tag, "CountOnly")?,
@@ -220,17 +220,7 @@ fn compare(bytes: &[u8]) -> Result<Compare<'_>, Malformed> {
         }
     }
     let keys = KeyRange::new(key, range_end);
-    Ok(Compare { keys, result: compare_result(result), target: compare_target(target, operand) })
-}
-
-fn compare_result(number: i32) -> CompareResult {
-    match number {
-        0 => CompareResult::Equal,
-        1 => CompareResult::Greater,
-        2 => CompareResult::Less,
-        3 => CompareResult::NotEqual,
-        other => CompareResult::Unknown(other),
-    }
+    Ok(Compare { keys, result: CompareResult::from_number(result), target: compare_target(target, operand) })
 }
 
 fn compare_target(number: i32, operand: Operand<'_>) -> CompareTarget<'_> {
@@ -246,26 +236,6 @@ fn compare_target(number: i32, operand: Operand<'_>) -> CompareTarget<'_> {
         (4, Operand::Lease(lease)) => CompareTarget::Lease(lease),
         (4, _) => CompareTarget::Lease(0),
         (other, _) => CompareTarget::Unknown(other),
-    }
-}
-
-fn sort_order(number: i32) -> SortOrder {
-    match number {
-        0 => SortOrder::None,
-        1 => SortOrder::Ascend,
-        2 => SortOrder::Descend,
-        other => SortOrder::Unknown(other),
-    }
-}
-
-fn sort_target(number: i32) -> SortTarget {
-    match number {
-        0 => SortTarget::Key,
-        1 => SortTarget::Version,
-        2 => SortTarget::Create,
-        3 => SortTarget::Mod,
-        4 => SortTarget::Value,
-        other => SortTarget::Unknown(other),
     }
 }
 
@@ -287,8 +257,8 @@ mod tests {
             keys: KeyRange::new(&m.key, &m.range_end),
             limit: m.limit,
             revision: m.revision,
-            order: sort_order(m.sort_order),
-            target: sort_target(m.sort_target),
+            order: SortOrder::from_number(m.sort_order),
+            target: SortTarget::from_number(m.sort_target),
             serializable: m.serializable,
             keys_only: m.keys_only,
             count_only: m.count_only,
@@ -327,7 +297,7 @@ mod tests {
         };
         Compare {
             keys: KeyRange::new(&m.key, &m.range_end),
-            result: compare_result(m.result),
+            result: CompareResult::from_number(m.result),
             target: compare_target(m.target, operand),
         }
     }
