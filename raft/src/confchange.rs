@@ -133,7 +133,7 @@ impl Raft {
     ///   a change yet. The caller can retry later.
     /// - [`ProposeError::InvalidConfChange`] if the change is not allowed in the current configuration.
     pub fn propose_conf_change(&mut self, change: &ConfChange) -> Result<Proposed, ProposeError> {
-        self.check_proposal(self.config.apply_gap_max)?;
+        self.check_proposal()?;
         if self.has_pending_conf_change() {
             return Err(ProposeError::ConfChangePending);
         }

@@ -36,8 +36,7 @@ pub struct Config {
     /// accepted.
     pub uncommitted_bytes_max: u64,
     /// The limit on the number of entries that are committed but not yet applied. Proposals are rejected
-    /// beyond this limit. [`Raft::propose_critical`](crate::Raft::propose_critical), which is meant for
-    /// requests that relieve an overloaded server, allows twice as many.
+    /// beyond this limit.
     ///
     /// Entries are committed in batches, so the limit must exceed the number of writes that all clients
     /// together can have in flight.

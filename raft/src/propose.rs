@@ -129,21 +129,19 @@ impl Raft {
     /// during a leader transfer, and [`ProposeError::TooManyRequests`] if too many entries are uncommitted or
     /// unapplied.
     pub fn propose(&mut self, entries: impl IntoIterator<Item = Bytes>) -> Result<Proposed, ProposeError> {
-        self.propose_within(self.config.apply_gap_max, entries)
-    }
-
-    /// Works like [`propose`](Self::propose), but allows twice as many committed entries to be unapplied. It
-    /// is meant for requests that help an overloaded server, such as lease revocations, compactions and
-    /// alarms.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`propose`](Self::propose).
-    pub fn propose_critical(
-        &mut self,
-        entries: impl IntoIterator<Item = Bytes>,
-    ) -> Result<Proposed, ProposeError> {
-        self.propose_within(self.config.apply_gap_max.saturating_mul(2), entries)
+        self.check_proposal()?;
+        let first = self.log.last_index().next();
+        let mut entries = entries.into_iter();
+        while self.pending_bytes < self.config.uncommitted_bytes_max
+            && let Some(data) = entries.next()
+        {
+            self.append_entry(EntryKind::Normal, data);
+        }
+        let last = self.log.last_index();
+        if last >= first {
+            self.after_append();
+        }
+        Ok(Proposed { term: self.term, first, last })
     }
 
     /// Returns whether a leader is known and this member is not transferring leadership. If not, the caller
@@ -217,28 +215,8 @@ impl Raft {
         }
     }
 
-    fn propose_within(
-        &mut self,
-        gap_max: u64,
-        entries: impl IntoIterator<Item = Bytes>,
-    ) -> Result<Proposed, ProposeError> {
-        self.check_proposal(gap_max)?;
-        let first = self.log.last_index().next();
-        let mut entries = entries.into_iter();
-        while self.pending_bytes < self.config.uncommitted_bytes_max
-            && let Some(data) = entries.next()
-        {
-            self.append_entry(EntryKind::Normal, data);
-        }
-        let last = self.log.last_index();
-        if last >= first {
-            self.after_append();
-        }
-        Ok(Proposed { term: self.term, first, last })
-    }
-
-    /// Checks that this member can accept a proposal, given a limit of `gap_max` unapplied entries.
-    pub(crate) fn check_proposal(&self, gap_max: u64) -> Result<(), ProposeError> {
+    /// Checks that this member can accept a proposal.
+    pub(crate) fn check_proposal(&self) -> Result<(), ProposeError> {
         if !self.is_leader() {
             return Err(ProposeError::NotLeader { leader: self.leader });
         }
@@ -246,7 +224,7 @@ impl Raft {
             return Err(ProposeError::Transferring);
         }
         let is_full = self.pending_bytes >= self.config.uncommitted_bytes_max;
-        if is_full || self.log.commit().since(self.log.applied()) > gap_max {
+        if is_full || self.log.commit().since(self.log.applied()) > self.config.apply_gap_max {
             return Err(ProposeError::TooManyRequests);
         }
         Ok(())

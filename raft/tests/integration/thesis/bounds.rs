@@ -90,29 +90,26 @@ fn committed_entries_hold_quota_until_durable_on_the_leader() {
 }
 
 #[test]
-fn apply_gap_rejects_normal_proposals_before_critical_ones() {
+fn proposals_are_rejected_beyond_the_apply_gap() {
     let mut config = config_without_pre_vote();
     config.apply_gap_max = 10;
     let mut raft = member_with(config, 1, 1, &[]);
     raft.campaign();
     run(&mut raft);
     let commit = |raft: &mut Raft, count: usize| {
-        let result = raft.propose_critical((0..count).map(|_| Bytes::new()));
+        let result = raft.propose((0..count).map(|_| Bytes::new()));
         if let Some(write) = raft.poll_append() {
             raft.persisted(write.position);
         }
         result.map(|_| ())
     };
-    let propose_normal = |raft: &mut Raft| raft.propose([]).map(|_| ());
+    let propose_nothing = |raft: &mut Raft| raft.propose([]).map(|_| ());
     commit(&mut raft, 10).unwrap();
-    assert_eq!(propose_normal(&mut raft), Ok(()), "a gap equal to the limit is allowed");
+    assert_eq!(propose_nothing(&mut raft), Ok(()), "a gap equal to the limit is allowed");
     commit(&mut raft, 1).unwrap();
-    assert_eq!(propose_normal(&mut raft), Err(ProposeError::TooManyRequests));
-    commit(&mut raft, 9).unwrap();
-    commit(&mut raft, 1).unwrap();
-    assert_eq!(commit(&mut raft, 1), Err(ProposeError::TooManyRequests));
+    assert_eq!(propose_nothing(&mut raft), Err(ProposeError::TooManyRequests));
     run(&mut raft);
-    assert_eq!(propose_normal(&mut raft), Ok(()));
+    assert_eq!(propose_nothing(&mut raft), Ok(()));
 }
 
 /// Regression test: with etcd's limit of 5,000, one committed batch from 10,000 clients caused the next batch
