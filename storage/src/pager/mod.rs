@@ -51,7 +51,7 @@
 //! - *I/O errors in the mapping.* The mapping is read from disk only in [`Populate::run`] and
 //!   [`Checkpoint::map_pages`], where the kernel returns errors instead of raising signals, and the pages are
 //!   then locked in memory. If a locked page fails nevertheless, the kernel raises `SIGBUS`, and the server
-//!   prints a message and exits. A signal handler can use [`Locator::page_at`] to identify the page.
+//!   prints a message and exits.
 //! - *Truncation.* The pager never shrinks the file. If another process truncates it, even locked pages
 //!   disappear, and the next access raises `SIGBUS`.
 //! - *Incoherent mappings.* On some network and FUSE file systems, writes are not visible through a mapping.
@@ -101,7 +101,6 @@ pub use prefetch::{CACHE_LINE, prefetch};
 pub use range::free_to_os;
 pub use reader::{Reader, VersionGuard};
 pub use scrub::ScrubWindow;
-pub use space::Locator;
 pub use watermark::ReadWatermark;
 pub use writer::{PageUsage, ReachabilityReport, Writer};
 

@@ -73,11 +73,6 @@ unsafe impl Sync for ReservedRange {}
 const CHUNK_BYTES: usize = CHUNK_UNITS as usize * PAGE_SIZE;
 
 impl ReservedRange {
-    /// Returns the address of the first unit.
-    pub(super) fn start(&self) -> usize {
-        self.base.as_ptr() as usize
-    }
-
     /// Returns a pointer to the given unit.
     ///
     /// # Safety
@@ -373,7 +368,7 @@ mod tests {
             for (first, count) in all_spans() {
                 let (start, len) = range
                     .whole_os_pages(first, count)
-                    .map_or((0, 0), |(start, len)| (start as usize - range.start(), len));
+                    .map_or((0, 0), |(start, len)| (start as usize - range.base.as_ptr() as usize, len));
                 for unit in 0..UNITS {
                     let page = unit / per_page * per_page;
                     let is_covered = first <= page && page + per_page <= first + count;

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use super::Limits;
 use super::epoch::Publication;
-use super::page::{PAGE_SIZE, Page, PageNo};
+use super::page::{Page, PageNo};
 use super::range::{CHUNK_UNITS, PopulateError, ReservedRange};
 
 /// The index of a frame, which is one page of anonymous memory.
@@ -308,37 +308,12 @@ impl AddressSpace {
         unsafe { self.range.unit(no.0).cast::<Page>().as_ref() }
     }
 
-    /// Returns the address range of the file mapping.
-    pub(super) fn locator(&self) -> Locator {
-        let len = if self.mapped { self.limits.page_count_max as usize * PAGE_SIZE } else { 0 };
-        Locator { start: self.range.start(), len }
-    }
-
     #[inline]
     fn entry(&self, no: PageNo) -> u32 {
         match self.table.get(no.0 as usize) {
             Some(entry) => entry.load(Ordering::Acquire),
             None => NOT_RESIDENT,
         }
-    }
-}
-
-/// Translates an address in the file mapping to a page number.
-///
-/// It only does arithmetic on two integers, so a `SIGBUS` handler can safely use it to identify a faulting
-/// page.
-#[derive(Clone, Copy, Debug)]
-pub struct Locator {
-    start: usize,
-    len: usize,
-}
-
-impl Locator {
-    /// Returns the page of the index file that is mapped at `address`, or `None` if the address is outside
-    /// the mapping.
-    pub fn page_at(&self, address: usize) -> Option<PageNo> {
-        let offset = address.checked_sub(self.start)?;
-        (offset < self.len).then_some(PageNo((offset / PAGE_SIZE) as u32))
     }
 }
 

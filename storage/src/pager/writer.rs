@@ -17,7 +17,7 @@ use super::limbo::{FreedItem, Limbo, LimboItems};
 use super::load::InflightLoads;
 use super::page::{Miss, PAGE_HEADER, Page, PageNo, ReadPages, WritePages};
 use super::reader::Reader;
-use super::space::{AddressSpace, Locator, PageLocation};
+use super::space::{AddressSpace, PageLocation};
 
 /// The number of limbo items reclaimed in one step, which keeps the end of a checkpoint from stalling the
 /// event loop.
@@ -340,11 +340,6 @@ impl Writer {
             frames: self.frames.backed_count(),
             frames_free: self.frames.free_count(),
         }
-    }
-
-    /// Returns a [`Locator`], with which a `SIGBUS` handler can identify a faulting page.
-    pub fn locator(&self) -> Locator {
-        self.space.locator()
     }
 
     /// Compares the pages reachable from the newest root with the allocator's set of live pages.

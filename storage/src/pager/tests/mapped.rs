@@ -100,8 +100,6 @@ fn checkpointed_pages_move_to_the_mapping_and_their_frames_are_freed() {
     assert_eq!(frames_in_use(&writer), 101, "a pinned reader may still be using the frames");
     let in_mapping = guard.page(leaf).unwrap();
     assert!(!std::ptr::eq(in_frame, in_mapping) && in_frame[16..] == in_mapping[16..]);
-    assert_eq!(writer.locator().page_at(in_mapping.as_ptr() as usize + 7), Some(leaf));
-    assert_eq!(writer.locator().page_at(in_frame.as_ptr() as usize), None);
     drop(guard);
     writer.reclaim();
     assert_eq!(frames_in_use(&writer), 0);
