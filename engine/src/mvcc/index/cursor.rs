@@ -20,8 +20,8 @@ pub enum StartBound<'k> {
 /// Iterates over a range of entries in key order.
 ///
 /// [`Error::Miss`] leaves the position unchanged, so [`Cursor::next`] can be called again once the page is
-/// loaded. If loading needs mutable access to the pages that the cursor borrows, create a new cursor from
-/// [`Cursor::resume`] instead.
+/// loaded. If loading needs mutable access to the pages that the cursor borrows, create a new cursor that starts
+/// [after](StartBound::After) the last returned key instead.
 pub struct Cursor<'a, R> {
     pages: &'a R,
     root: Root,
@@ -31,7 +31,7 @@ pub struct Cursor<'a, R> {
     leaf: Option<Leaf<'a>>,
     /// The key that was returned last, or the start key before that.
     key: Vec<u8>,
-    /// Whether the scan continues after `key` rather than at it.
+    /// Whether the scan starts after the start key rather than at it.
     is_after_key: bool,
     end: Option<Vec<u8>>,
     /// Whether entries that are not live are passed over.
@@ -124,7 +124,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         }
         entry.append_suffix(&mut self.key);
         self.key.extend_from_slice(&tail);
-        (*entered, self.is_after_key) = (true, true);
+        *entered = true;
         *next += 1;
         Ok(Some(Item { page: *page_no, key: &self.key, value: value.value, live: value.live }))
     }
@@ -132,7 +132,6 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
     /// Passes over the next entries while `is_skipped` returns `true` for their values, without assembling their keys.
     ///
     /// It stops before the last entry of the current leaf, and before an entry that is invalid or has an overflow chain.
-    /// [`Cursor::resume`] reflects the skipped entries only after [`Cursor::next`] has returned another one.
     pub fn skip_in_leaf(&mut self, mut is_skipped: impl FnMut(&[u8]) -> bool) {
         let Some(Leaf { node, next, end, .. }) = &mut self.leaf else { return };
         while *next + 1 < *end
@@ -142,11 +141,6 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         {
             *next += 1;
         }
-    }
-
-    /// Returns the position from which a new cursor would continue this scan.
-    pub fn resume(&self) -> StartBound<'_> {
-        if self.is_after_key { StartBound::After(&self.key) } else { StartBound::At(&self.key) }
     }
 
     /// Descends to the first leaf of the scan. Returns `false` if the tree is empty.

@@ -129,12 +129,8 @@ fn before_of(old: Option<(Vec<u8>, bool)>) -> PreviousEntry {
 /// Collects all entries of a range, loading pages after misses, and checks that the keys ascend.
 fn scan(pages: &mut TestPages, root: &Root, from: StartBound<'_>, end: Option<&[u8]>) -> Model {
     let mut all = Model::new();
-    let (mut key, mut after) = match from {
-        StartBound::At(key) => (key.to_vec(), false),
-        StartBound::After(key) => (key.to_vec(), true),
-    };
     loop {
-        let from = if after { StartBound::After(&key) } else { StartBound::At(&key) };
+        let from = all.last_key_value().map_or(from, |(last, _)| StartBound::After(last));
         let mut cursor = Cursor::new(pages, root, from, end);
         let missed = loop {
             match cursor.next() {
@@ -146,10 +142,6 @@ fn scan(pages: &mut TestPages, root: &Root, from: StartBound<'_>, end: Option<&[
                 Err(Error::Miss(page_no)) => break page_no,
                 Err(corrupt) => panic!("{corrupt}"),
             }
-        };
-        (after, key) = match cursor.resume() {
-            StartBound::At(key) => (false, key.to_vec()),
-            StartBound::After(key) => (true, key.to_vec()),
         };
         pages.load(missed);
     }
