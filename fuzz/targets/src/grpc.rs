@@ -117,7 +117,7 @@ impl Connection {
         for (call, len) in calls.into_iter().filter(|_| self.responds) {
             match len % 4 {
                 0 => {
-                    self.server.reply_error(call, &Status::new(Code::NotFound, "näher\n\0%"));
+                    self.server.finish(call, &Status::new(Code::NotFound, "näher\n\0%"));
                 }
                 1 => {
                     self.server.begin_message(call, STREAMED_RESPONSE_BYTES);

@@ -48,16 +48,6 @@ const UNITS: &[(&str, u64)] = &[
 const SECOND: u64 = 1_000_000_000;
 
 impl GoDuration {
-    /// Creates a duration of `count` nanoseconds, which may be negative.
-    pub const fn from_nanos(count: i64) -> GoDuration {
-        GoDuration(count)
-    }
-
-    /// Creates a duration of `count` milliseconds, saturating on overflow.
-    pub const fn from_millis(count: i64) -> GoDuration {
-        GoDuration(count.saturating_mul(1_000_000))
-    }
-
     /// Returns the duration in nanoseconds.
     pub const fn nanos(self) -> i64 {
         self.0
@@ -293,7 +283,7 @@ mod tests {
             (i64::MAX, "2562047h47m16.854775807s"),
             (i64::MIN, "-2562047h47m16.854775808s"),
         ] {
-            assert_eq!(GoDuration::from_nanos(nanos).to_string(), text);
+            assert_eq!(GoDuration(nanos).to_string(), text);
         }
     }
 
@@ -301,7 +291,7 @@ mod tests {
     fn printed_durations_parse_to_the_same_value() {
         for shift in 0..63 {
             for nanos in [(1i64 << shift) - 1, 1 << shift, -(1 << shift), 3 * (1 << (shift / 2))] {
-                let span = GoDuration::from_nanos(nanos);
+                let span = GoDuration(nanos);
                 assert_eq!(GoDuration::parse(&span.to_string()), Ok(span));
             }
         }
@@ -309,7 +299,7 @@ mod tests {
 
     #[test]
     fn negative_durations_convert_to_zero() {
-        assert_eq!(GoDuration::from_millis(-5).to_std(), Duration::ZERO);
-        assert_eq!(GoDuration::from_millis(5).to_std(), Duration::from_millis(5));
+        assert_eq!(GoDuration(-5_000_000).to_std(), Duration::ZERO);
+        assert_eq!(GoDuration(5_000_000).to_std(), Duration::from_millis(5));
     }
 }

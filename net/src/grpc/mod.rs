@@ -44,7 +44,7 @@
 //!   malformed. The client already knows that the call has ended.
 //!
 //! The caller must end every call that was reported and not cancelled exactly once, with
-//! [`Server::reply_unary`], [`Server::reply_error`] or [`Server::finish`]. For a call that has already ended,
+//! [`Server::reply_unary`] or [`Server::finish`]. For a call that has already ended,
 //! these methods do nothing and return `false`. That is not an error, because a client may disappear at any
 //! time.
 //!

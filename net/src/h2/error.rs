@@ -1,6 +1,6 @@
 //! HTTP/2 error codes, connection errors and stream errors (RFC 9113 §5.4 and §7).
 
-/// An HTTP/2 error code.
+/// An HTTP/2 error code that the server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 #[expect(missing_docs, reason = "named as in RFC 9113 §7")]
@@ -15,10 +15,7 @@ pub enum Reason {
     RefusedStream = 0x7,
     Cancel = 0x8,
     CompressionError = 0x9,
-    ConnectError = 0xa,
     EnhanceYourCalm = 0xb,
-    InadequateSecurity = 0xc,
-    Http11Required = 0xd,
 }
 
 /// An error that ends the connection.

@@ -319,8 +319,8 @@ fn errors_end_a_call_in_one_frame_and_are_percent_encoded() {
     let bytes = client.call(1, "/t.T/Hold", &[], b"");
     client.feed(&bytes);
     let call = client.calls[0];
-    assert!(client.server.reply_error(call, &Status::new(Code::InvalidArgument, "100% ä")));
-    assert!(!client.server.reply_error(call, &Status::OK), "a call must not be finished twice");
+    assert!(client.server.finish(call, &Status::new(Code::InvalidArgument, "100% ä")));
+    assert!(!client.server.finish(call, &Status::OK), "a call must not be finished twice");
     client.flush();
     let line = format!("< headers 1 {HEAD}, grpc-status=3, grpc-message=100%25 %C3%A4 end");
     client.expect(&["! request 1 \"\"", &line]);
@@ -452,7 +452,7 @@ fn error_in_the_middle_of_a_message_resets_the_stream() {
     let bytes = client.call(1, "/t.T/Big", &[], &(1u32 << 20).to_be_bytes());
     client.feed(&bytes);
     client.transcript();
-    assert!(client.server.reply_error(client.calls[0], &Status::new(Code::Unavailable, "gone")));
+    assert!(client.server.finish(client.calls[0], &Status::new(Code::Unavailable, "gone")));
     client.flush();
     client.expect(&["< reset 1 code 2"]);
     assert_eq!(client.server.memory_bytes(), 0);

@@ -602,7 +602,7 @@ fn take_step(client: &mut Client, step: u8, stream: u32, number: u16, opened: &m
         12 => {
             if let Some(&call) = client.calls.get(number as usize % (client.calls.len() + 1)) {
                 if client.big.iter().any(|(id, _)| *id == call) {
-                    client.server.reply_error(call, &Status::new(Code::Unavailable, "gone"));
+                    client.server.finish(call, &Status::new(Code::Unavailable, "gone"));
                 } else {
                     client.server.reply_unary(call, |out| out.resize(out.len() + number as usize, 7));
                 }

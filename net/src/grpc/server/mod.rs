@@ -233,11 +233,6 @@ impl Server {
         self.send_message(id, encode) && self.finish(id, &Status::OK)
     }
 
-    /// Ends a call with an error status. Returns `false` if the call has already ended.
-    pub fn reply_error(&mut self, id: CallId, status: &Status) -> bool {
-        self.finish(id, status)
-    }
-
     /// Sends the message that `encode` appends, queueing what flow control does not allow yet (see
     /// [`Self::queued`]). Returns `false` if the call has already ended.
     ///
