@@ -47,9 +47,6 @@ const KEEPALIVE_DEFAULT: Keepalive = Keepalive {
 /// The shortest interval between the server's keepalive pings, as in gRPC.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The number of revisions per compaction batch when the flag is 0, as in etcd.
-const COMPACTION_BATCH_DEFAULT: u64 = 1000;
-
 /// The flags of which any one turns off the short output on a terminal.
 const LOG_FLAGS: [&str; 4] = ["logger", "log-outputs", "log-level", "log-format"];
 
@@ -239,7 +236,6 @@ fn build(
         host_whitelist: AllowList::from_names(values.sorted_list("host-whitelist")),
         enable_grpc_gateway: values.bool("enable-grpc-gateway"),
         memory_mlock: values.bool(support::effective_name(values, "memory-mlock")),
-        enable_pprof: values.bool("enable-pprof"),
         tracing: values.bool(effective_name("enable-distributed-tracing")).then(|| TracingSettings {
             address: values.text(effective_name("distributed-tracing-address")).to_owned(),
             service_name: values.text(effective_name("distributed-tracing-service-name")).to_owned(),
@@ -253,10 +249,6 @@ fn build(
             _ => MetricsDetail::Basic,
         },
         auto_compaction: check::auto_compaction(values)?,
-        compaction_batch_limit: match values.int(effective_name("compaction-batch-limit")) {
-            limit @ 1.. => limit.unsigned_abs(),
-            _ => COMPACTION_BATCH_DEFAULT,
-        },
         watch_progress_notify_interval: optional(duration("watch-progress-notify-interval"))
             .map_or(PROGRESS_INTERVAL_DEFAULT, |interval| interval.max(PROGRESS_INTERVAL_MIN)),
         warning_apply_duration: duration("warning-apply-duration"),

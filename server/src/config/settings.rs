@@ -111,16 +111,12 @@ pub struct Config {
     pub enable_grpc_gateway: bool,
     /// Whether the whole index is locked in memory.
     pub memory_mlock: bool,
-    /// The value of `--enable-pprof`. Profiling endpoints are not implemented.
-    pub enable_pprof: bool,
     /// The settings of distributed tracing, or `None` if it is off.
     pub tracing: Option<TracingSettings>,
     /// The level of detail of the exported metrics.
     pub metrics: MetricsDetail,
     /// The automatic compaction policy.
     pub auto_compaction: AutoCompaction,
-    /// The value of `--compaction-batch-limit`, in revisions, with 0 replaced by etcd's default.
-    pub compaction_batch_limit: u64,
     /// The interval between progress notifications on an idle watch, at least 100 ms.
     pub watch_progress_notify_interval: Duration,
     /// A warning is logged for requests that take longer than this to apply.

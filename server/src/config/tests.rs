@@ -506,7 +506,6 @@ fn defaults_match_etcd() {
     assert_eq!(config.max_concurrent_streams, None);
     assert_eq!(config.keepalive.interval, Duration::from_secs(7200));
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
-    assert_eq!(config.compaction_batch_limit, 1000);
     assert_eq!(config.auto_compaction, AutoCompaction::Off);
     assert_eq!((config.cors, config.host_whitelist), (AllowList::Any, AllowList::Any));
     assert_eq!(config.log, logging::Options::default());
