@@ -1,7 +1,6 @@
 //! Decides what a data directory holds, without modifying it.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{self, Path, PathBuf};
 
 use super::{
@@ -31,8 +30,6 @@ pub struct Inspection {
     /// The names beside `member` that Kontiki does not use. As in etcd, the server logs
     /// `found invalid file under data directory` for each of them.
     pub unknown_files: Vec<String>,
-    /// The permission bits of the directory, if they grant any access to the group or to other users.
-    pub permissive_mode: Option<u32>,
 }
 
 /// The state of a usable data directory.
@@ -62,8 +59,7 @@ pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Inspection, Da
     };
     let mut unknown_files = list_except_wal(data_dir, wal_dir)?;
     unknown_files.retain(|name| name != MEMBER && name != FIXTURES);
-    let mode = fs::metadata(data_dir).map(|meta| meta.permissions().mode() & 0o777).unwrap_or(0o700);
-    Ok(Inspection { state, unknown_files, permissive_mode: Some(mode).filter(|mode| mode & 0o077 != 0) })
+    Ok(Inspection { state, unknown_files })
 }
 
 /// Checks that no subdirectory of `data_dir` is itself the data directory of an etcd or Kontiki member. A new

@@ -340,11 +340,6 @@ impl DataDir {
         &self.wal
     }
 
-    /// Returns the directory of the history segments.
-    pub fn history_dir(&self) -> PathBuf {
-        self.path.join(HISTORY)
-    }
-
     /// Returns the WAL directory, unless it is the default one in `member`.
     pub fn separate_wal_dir(&self) -> Option<&Path> {
         (self.wal != wal_path(&self.path, None)).then_some(&self.wal)

@@ -113,12 +113,12 @@ fn directory_is_unfinished_until_it_is_committed() {
     let (_parent, path) = dir();
     let mut data = DataDir::create(&path, None, ID).unwrap();
     assert_eq!(inspect(&path, None).unwrap().state, DirState::Unfinished);
-    assert!(data.wal_dir().is_dir() && data.history_dir().is_dir());
+    assert!(data.wal_dir().is_dir() && data.path().join(HISTORY).is_dir());
     fs::write(data.index_file(), "half").unwrap();
     data.commit(None).unwrap();
     assert_eq!(
         inspect(&path, None).unwrap(),
-        Inspection { state: DirState::Initialized(ID), unknown_files: Vec::new(), permissive_mode: None }
+        Inspection { state: DirState::Initialized(ID), unknown_files: Vec::new() }
     );
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
     assert_eq!(fs::metadata(data.path().join(IDENTITY)).unwrap().permissions().mode() & 0o777, 0o600);
@@ -237,15 +237,13 @@ fn reserve_is_released_only_once() {
 }
 
 #[test]
-fn inspection_reports_unknown_files_and_permissive_mode() {
+fn inspection_reports_unknown_files() {
     let (_parent, path) = dir();
     initialize(&path);
     fs::create_dir(path.join("backup")).unwrap();
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     let inspection = inspect(&path, None).unwrap();
     assert_eq!(inspection.state, DirState::Initialized(ID));
     assert_eq!(inspection.unknown_files, ["backup"]);
-    assert_eq!(inspection.permissive_mode, Some(0o755));
 }
 
 #[test]
