@@ -21,7 +21,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rustix::rand::{GetRandomFlags, getrandom};
 use service::http::access::Initiator;
 use service::http::status::{CONFIG_PATH, DATA_PATH, is_page_file};
 use tokio::net::{TcpListener, TcpStream};
@@ -71,10 +70,7 @@ pub(super) async fn serve(client: Client, port: u16) -> Result<ExitCode, Command
 
 /// Returns 128 random bits in hexadecimal.
 fn new_secret() -> String {
-    let mut bytes = [0; 16];
-    let filled = getrandom(&mut bytes[..], GetRandomFlags::empty()).expect("getrandom failed");
-    assert_eq!(filled, bytes.len(), "getrandom returned fewer bytes than requested");
-    format!("{:032x}", u128::from_ne_bytes(bytes))
+    format!("{:032x}", u128::from_ne_bytes(server::lifecycle::random()))
 }
 
 async fn accept(listener: &TcpListener) -> TcpStream {
