@@ -9,7 +9,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -24,23 +23,19 @@ pub(crate) enum Address {
     Unix(PathBuf),
 }
 
-/// A socket that may still be connecting, and is not yet registered with an executor.
-#[derive(Debug)]
-pub struct OutboundSocket(Socket);
-
 /// TCP keep-alive for peer connections: the kernel probes a connection after 60 seconds of silence, and then
 /// every 60 seconds. This matters for a peer whose release has no keepalives of its own. Connections between
 /// followers are mostly idle, so a dead one could otherwise go unnoticed until an election needs it.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(60));
 
-/// Starts a non-blocking connection to `address`.
+/// Starts a non-blocking connection to `address`. The socket is not yet registered with an executor.
 ///
 /// # Errors
 ///
 /// Returns an error if the socket cannot be created or the connect fails immediately. Later failures are
 /// reported by the first write.
-pub(crate) fn dial(address: &Address) -> io::Result<OutboundSocket> {
+pub(crate) fn dial(address: &Address) -> io::Result<Socket> {
     let (socket, address) = match address {
         Address::Tcp(address) => {
             let socket = Socket::new(Domain::for_address(*address), Type::STREAM, Some(Protocol::TCP))?;
@@ -55,7 +50,7 @@ pub(crate) fn dial(address: &Address) -> io::Result<OutboundSocket> {
         Err(error) if error.raw_os_error() != Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {
             Err(error)
         }
-        _ => Ok(OutboundSocket(socket)),
+        _ => Ok(socket),
     }
 }
 
@@ -72,52 +67,22 @@ pub(crate) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     (outcome == 0 && info.tcpi_rtt > 0).then(|| Duration::from_micros(info.tcpi_rtt.into()))
 }
 
-impl OutboundSocket {
-    /// Converts to a non-blocking standard library stream, for the epoll backend.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the socket's address family cannot be determined.
-    pub fn into_std(self) -> io::Result<StdStream> {
-        Ok(match self.0.domain()? {
-            Domain::UNIX => StdStream::Unix(self.0.into()),
-            _ => StdStream::Tcp(self.0.into()),
-        })
-    }
-
-    /// Returns the non-blocking socket, for the io_uring backend.
-    pub fn into_socket(self) -> Socket {
-        self.0
-    }
-}
-
-/// A standard library stream of either address family.
-#[derive(Debug)]
-pub enum StdStream {
-    /// A TCP stream.
-    Tcp(std::net::TcpStream),
-    /// A Unix domain socket stream.
-    Unix(UnixStream),
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::runtime::listen::Listener;
     use std::io::Write;
+    use std::os::unix::net::UnixStream;
 
     #[test]
     fn first_write_reports_the_result_of_the_connect() {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let address = listener.local_address().unwrap();
-        let StdStream::Tcp(mut stream) = dial(&Address::Tcp(address)).unwrap().into_std().unwrap() else {
-            panic!("expected a TCP stream for {address}")
-        };
+        let mut stream = dial(&Address::Tcp(address)).unwrap();
         stream.set_nonblocking(false).unwrap();
         stream.write_all(b"hello").unwrap();
         drop(listener);
-        let refused = dial(&Address::Tcp(address)).and_then(OutboundSocket::into_std);
-        if let Ok(StdStream::Tcp(mut stream)) = refused {
+        if let Ok(mut stream) = dial(&Address::Tcp(address)) {
             stream.set_nonblocking(false).unwrap();
             assert_eq!(stream.write_all(b"hello").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         }

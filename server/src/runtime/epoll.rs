@@ -6,11 +6,11 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use socket2::{Domain, Socket};
 use tokio::runtime::LocalOptions;
 
 use super::blocking;
 use super::stream::Stream;
-use crate::runtime::dial::StdStream;
 
 /// Number of task polls after which tokio checks the sockets even though more tasks are ready.
 ///
@@ -49,9 +49,9 @@ pub(super) async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T +
     blocking::join(tokio::task::spawn_blocking(work)).await
 }
 
-pub(super) fn dial(socket: StdStream) -> io::Result<Stream> {
-    match socket {
-        StdStream::Tcp(socket) => tokio::net::TcpStream::from_std(socket).map(Stream::Epoll),
-        StdStream::Unix(socket) => tokio::net::UnixStream::from_std(socket).map(Stream::EpollUnix),
+pub(super) fn dial(socket: Socket) -> io::Result<Stream> {
+    match socket.domain()? {
+        Domain::UNIX => tokio::net::UnixStream::from_std(socket.into()).map(Stream::EpollUnix),
+        _ => tokio::net::TcpStream::from_std(socket.into()).map(Stream::Epoll),
     }
 }

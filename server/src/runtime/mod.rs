@@ -154,10 +154,10 @@ impl Runtime {
     /// # Errors
     ///
     /// Fails if the socket cannot be registered with epoll.
-    pub fn dial(self, socket: dial::OutboundSocket) -> io::Result<Stream> {
+    pub fn dial(self, socket: socket2::Socket) -> io::Result<Stream> {
         match self {
-            Runtime::Uring => Ok(Stream::Uring(uring::Socket::new(socket.into_socket()))),
-            Runtime::Epoll => epoll::dial(socket.into_std()?),
+            Runtime::Uring => Ok(Stream::Uring(uring::Socket::new(socket))),
+            Runtime::Epoll => epoll::dial(socket),
         }
     }
 }
