@@ -101,23 +101,13 @@ impl Stream {
     pub fn set_nodelay(&self) {
         // Errors are ignored: the option does not apply to Unix sockets, and the first read detects a
         // connection that is already closed.
-        let _ = match self {
-            Stream::Uring(stream) => stream.inner().set_tcp_nodelay(true).is_ok(),
-            Stream::Epoll(stream) => stream.set_nodelay(true).is_ok(),
-            Stream::EpollUnix(_) => true,
-            Stream::Tls(tls) => return tls.socket.set_nodelay(),
-        };
+        let _ = SockRef::from(&self.descriptor()).set_tcp_nodelay(true);
     }
 
     /// Returns the remote address, or `None` for a Unix socket. An IPv4 client has an IPv4 address even if
     /// the listener accepts both families.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
-        match self {
-            Stream::Uring(stream) => stream.inner().peer_addr().ok()?.as_socket().map(listen::canonical),
-            Stream::Epoll(stream) => stream.peer_addr().ok().map(listen::canonical),
-            Stream::EpollUnix(_) => None,
-            Stream::Tls(tls) => tls.socket.peer_addr(),
-        }
+        SockRef::from(&self.descriptor()).peer_addr().ok()?.as_socket().map(listen::canonical)
     }
 
     pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
@@ -138,12 +128,7 @@ impl Stream {
 
     /// Returns the kernel's estimate of the round-trip time, or `None` if there is none.
     pub fn round_trip(&self) -> Option<Duration> {
-        match self {
-            Stream::Uring(stream) => dial::round_trip(stream.inner()),
-            Stream::Epoll(stream) => dial::round_trip(stream),
-            Stream::EpollUnix(_) => None,
-            Stream::Tls(tls) => tls.socket.round_trip(),
-        }
+        dial::round_trip(&self.descriptor())
     }
 
     /// Returns the peer's verified certificate in DER form, or `None` if the stream does not use TLS or the
@@ -166,16 +151,11 @@ impl Stream {
     }
 
     fn shut_down(&mut self, how: Shutdown) {
+        if let Stream::Tls(tls) = self {
+            tls.send_close_notify();
+        }
         // An error only means that the peer has already closed the connection.
-        let _ = match self {
-            Stream::Uring(stream) => stream.inner().shutdown(how).is_ok(),
-            Stream::Epoll(stream) => SockRef::from(&*stream).shutdown(how).is_ok(),
-            Stream::EpollUnix(stream) => SockRef::from(&*stream).shutdown(how).is_ok(),
-            Stream::Tls(tls) => {
-                tls.send_close_notify();
-                return tls.socket.shut_down(how);
-            }
-        };
+        let _ = SockRef::from(&self.descriptor()).shutdown(how);
     }
 }
 
