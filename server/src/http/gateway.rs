@@ -14,26 +14,11 @@ use service::LocalCaller;
 use crate::conn::ConnectionHandler;
 use crate::runtime::{BlockingPool, JobKind};
 
-/// The JSON gateway's settings.
-#[derive(Clone)]
-pub(crate) struct Gateway {
-    /// Maximum size of a request body, or `None` if the gateway is disabled.
-    pub(super) request_bytes_max: Option<usize>,
-}
-
-impl Gateway {
-    /// Creates a gateway that accepts bodies of up to `request_bytes_max` bytes. `None` disables it.
-    pub(crate) fn new(request_bytes_max: Option<usize>) -> Gateway {
-        Gateway { request_bytes_max }
-    }
-}
-
 /// Opens gRPC calls on this thread for the gateway, and runs its large JSON conversions on background
 /// threads.
 pub(crate) struct GatewayHost<H> {
     /// The thread's connection handler, which leads to its dispatcher.
     pub handler: Rc<H>,
-    pub gateway: Gateway,
     /// The client's address, or `None` for a Unix socket.
     pub remote: Option<SocketAddr>,
     /// The user that the client certificate of the connection identifies.
@@ -44,7 +29,6 @@ impl<H> Clone for GatewayHost<H> {
     fn clone(&self) -> Self {
         GatewayHost {
             handler: Rc::clone(&self.handler),
-            gateway: self.gateway.clone(),
             remote: self.remote,
             common_name: self.common_name.clone(),
         }

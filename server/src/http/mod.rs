@@ -9,7 +9,6 @@ mod http2;
 mod probes;
 mod status;
 
-pub(crate) use gateway::{Gateway, GatewayHost};
 pub(crate) use http2::serve_http2_request;
-pub(crate) use probes::{HealthProbes, ProbeTimeouts, ReplicaQueries};
+pub(crate) use probes::{HttpSettings, ProbeTimeouts, ReplicaQueries};
 pub(crate) use status::StatusSource;

@@ -4,6 +4,8 @@
 //! one `ReplicaStatus` for each request (see [`ReplicaQueries`]), and through the local call with which some
 //! health checks make a linearizable read. Both waits are bounded by [`ProbeTimeouts`].
 
+use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -40,6 +42,29 @@ pub(crate) struct ProbeTimeouts {
     pub request: Duration,
 }
 
+/// The settings of the HTTP endpoints, which are the same on all threads.
+#[derive(Clone)]
+pub(crate) struct HttpSettings {
+    /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
+    pub gateway_request_bytes_max: Option<usize>,
+    pub status: Arc<StatusSource>,
+    pub timeouts: ProbeTimeouts,
+}
+
+impl HttpSettings {
+    /// Returns the endpoints for a connection of `handler`, whose client certificate identifies `common_name`.
+    pub(crate) fn probes<H>(
+        &self,
+        handler: &Rc<H>,
+        remote: Option<SocketAddr>,
+        common_name: Option<String>,
+    ) -> HealthProbes<H> {
+        let host =
+            GatewayHost { handler: Rc::clone(handler), remote, common_name: common_name.map(Rc::from) };
+        HealthProbes { host, settings: self.clone() }
+    }
+}
+
 /// The queries that the HTTP endpoints of a thread make to the replica thread.
 pub(crate) trait ReplicaQueries {
     /// Returns the current status of the replica, or `None` if the replica thread has stopped. With
@@ -50,9 +75,8 @@ pub(crate) trait ReplicaQueries {
 /// The server as the HTTP endpoints see it.
 pub(crate) struct HealthProbes<H> {
     /// Opens the local calls of the requests, and runs their background work.
-    pub host: GatewayHost<H>,
-    pub status: Arc<StatusSource>,
-    pub timeouts: ProbeTimeouts,
+    pub(super) host: GatewayHost<H>,
+    settings: HttpSettings,
 }
 
 impl<H: ConnectionHandler> HealthProbes<H> {
@@ -160,7 +184,7 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
     type Host = GatewayHost<H>;
 
     fn gateway_len_max(&self) -> Option<usize> {
-        self.host.gateway.request_bytes_max
+        self.settings.gateway_request_bytes_max
     }
 
     fn host(&self) -> GatewayHost<H> {
@@ -172,14 +196,15 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
     }
 
     async fn probe(&self, path: &str) -> Result<impl Probe, ProbeError> {
-        let limit = if path.starts_with("/readyz") { self.timeouts.stuck } else { self.timeouts.request };
+        let ProbeTimeouts { stuck, request } = self.settings.timeouts;
+        let limit = if path.starts_with("/readyz") { stuck } else { request };
         let status = self.status_within(limit, path == "/metrics").await?;
         Ok(StatusProbe { server: self, status })
     }
 
     async fn linearizable_read(&self) -> Result<(), ApiError> {
         let (context, ProbeTimeouts { stuck, request }) =
-            (&self.host.handler.connections().context, self.timeouts);
+            (&self.host.handler.connections().context, self.settings.timeouts);
         let may_succeed = |status: ReplicaStatus| status.has_leader && stuck_cause(&status).is_none();
         let give_up = async {
             context.runtime.sleep(stuck).await;
@@ -228,16 +253,16 @@ impl<H: ConnectionHandler + ReplicaQueries> StatusBackend for HealthProbes<H> {
     }
 
     async fn report(&self) -> Option<StatusReport> {
-        let status = self.status_within(self.timeouts.request, true).await.ok()?;
+        let status = self.status_within(self.settings.timeouts.request, true).await.ok()?;
         let usage = self.host.handler.connections().context.usage.member_report(Instant::now());
-        Some(self.status.report(&status, self.registry(), usage))
+        Some(self.settings.status.report(&status, self.registry(), usage))
     }
 
     fn flags(&self) -> &[FlagReport] {
-        self.status.flags()
+        self.settings.status.flags()
     }
 
     fn set_backup(&self, report: BackupReport) {
-        self.status.set_backup(report);
+        self.settings.status.set_backup(report);
     }
 }

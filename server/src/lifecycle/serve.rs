@@ -14,7 +14,6 @@ use engine::types::MemberId;
 use futures_lite::future;
 use net::gocompat::url::{Scheme, Url};
 use service::http::endpoints::{Port, Traffic};
-use service::jwt::Jwt;
 use tuning::probe::limits::{DescriptorBudget, open_files};
 
 use super::certificates::report_expiry;
@@ -34,8 +33,7 @@ use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer, ConnectionBudget, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::DamageHandler;
-use crate::http::{ProbeTimeouts, StatusSource};
-use crate::runtime::Runtime;
+use crate::http::{HttpSettings, ProbeTimeouts, StatusSource};
 use crate::tasks::rolling_switch::wait_for_verification;
 use crate::tasks::{free_space, maintenance, readiness};
 use crate::telemetry::logging::{Logger, Value};
@@ -43,7 +41,6 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::repairs::{self, RepairKind};
 use crate::telemetry::slow_requests::SlowThresholds;
 use crate::telemetry::tracing::Tracer;
-use crate::telemetry::usage::UsageHistory;
 use crate::threads::{
     Disconnector, FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready,
 };
@@ -75,24 +72,32 @@ pub(super) async fn serve(
         .as_ref()
         .map(|tracing| Tracer::start(tracing, config.etcd_version, config.key_prefix_depth, &metrics, log));
     let limits = storage.opened.replica.config();
-    let template = ThreadTemplate {
-        probe_timeouts: ProbeTimeouts { stuck: limits.stuck_timeout(), request: limits.request_timeout },
+    let settings = ThreadSettings {
         disconnector: Disconnector::start(log.clone(), limits.stuck_timeout())
             .map_err(RunError::DisconnectorThread)?,
-        client_memory: Arc::new(client_memory(config)),
-        config,
-        log,
+        dispatcher: dispatcher_config(config, credentials.jwt, Arc::new(client_memory(config))),
+        log: log.clone(),
         runtime,
-        jwt: credentials.jwt,
         usage: Arc::default(),
         tracer: tracer.transpose().map_err(RunError::TracingThread)?,
         metrics,
         damage: Arc::new(DamageHandler::new(Box::new(move || blocking_io.disk()), reexec)),
-        status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
+        has_extensive_metrics: matches!(config.metrics, MetricsDetail::Extensive),
+        slow_thresholds: SlowThresholds {
+            apply: config.warning_apply_duration,
+            unary: config.warning_unary_request_duration,
+        },
+        audited_prefixes: config.audit.as_ref().map(|audit| audit.prefixes.clone()),
+        key_prefix_depth: config.key_prefix_depth,
+        http: HttpSettings {
+            gateway_request_bytes_max: gateway_request_bytes_max(config),
+            status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
+            timeouts: ProbeTimeouts { stuck: limits.stuck_timeout(), request: limits.request_timeout },
+        },
         connection_budget: ConnectionBudget::new(descriptors.clients, client_threads),
     };
     if storage.opened.was_repaired && !is_repairing {
-        repairs::count(&template.metrics, RepairKind::Store);
+        repairs::count(&settings.metrics, RepairKind::Store);
     }
     if let Some(damage) = &storage.opened.damage {
         log.error("the index and the history are quarantined", &[("error", damage)]);
@@ -113,11 +118,11 @@ pub(super) async fn serve(
     let handshake_max = peer::connections::Timeouts::new(config.election_timeout).handshake_max();
     let (peer_acceptor, peer_connector) =
         tls::open_with_timeout(runtime, log, ConnectionKind::Peer, credentials.peer_tls, handshake_max);
-    let (metrics, status) = (Arc::clone(&template.metrics), Arc::clone(&template.status));
+    let (metrics, status) = (Arc::clone(&settings.metrics), Arc::clone(&settings.http.status));
     let acceptors = [client_acceptor.clone(), peer_acceptor.clone()];
     runtime.spawn_local(report_expiry(runtime, acceptors, log.clone(), metrics, status));
     let deps = ReplicaDeps {
-        settings: template.settings(),
+        settings: settings.clone(),
         replica: storage.opened.replica,
         wal_io: storage.wal_io,
         blocking_io: storage.blocking_io,
@@ -168,7 +173,7 @@ pub(super) async fn serve(
             &client_acceptor,
             client_port,
             thread_count - 1,
-            &template,
+            &settings,
         )?,
     };
     let client_guards = first_client_guard..ports.guards.len();
@@ -196,54 +201,10 @@ pub(super) async fn serve(
     let client_ports = async { stop_while_gone(&ports.guards[client_guards], replica.context()).await };
     let reason = future::or(shutdown::wait_for_exit_reason(&replica, signals), client_ports).await;
     shutdown::shut_down(&replica, reason, ports.guards, config, &dir).await;
-    if let Some(tracer) = &template.tracer {
+    if let Some(tracer) = &settings.tracer {
         tracer.flush(runtime).await;
     }
     Ok(reason)
-}
-
-/// The values from which the settings of each event-loop thread are built.
-struct ThreadTemplate<'a> {
-    client_memory: Arc<service::ClientMemory>,
-    config: &'a Config,
-    log: &'a Logger,
-    runtime: Runtime,
-    jwt: Option<Arc<Jwt>>,
-    metrics: Arc<Metrics>,
-    usage: Arc<UsageHistory>,
-    tracer: Option<Tracer>,
-    damage: Arc<DamageHandler>,
-    status: Arc<StatusSource>,
-    probe_timeouts: ProbeTimeouts,
-    disconnector: Disconnector,
-    connection_budget: ConnectionBudget,
-}
-
-impl ThreadTemplate<'_> {
-    fn settings(&self) -> ThreadSettings {
-        let config = self.config;
-        ThreadSettings {
-            runtime: self.runtime,
-            dispatcher: dispatcher_config(config, self.jwt.clone(), Arc::clone(&self.client_memory)),
-            log: self.log.clone(),
-            metrics: Arc::clone(&self.metrics),
-            damage: Arc::clone(&self.damage),
-            has_extensive_metrics: matches!(config.metrics, MetricsDetail::Extensive),
-            slow_thresholds: SlowThresholds {
-                apply: config.warning_apply_duration,
-                unary: config.warning_unary_request_duration,
-            },
-            usage: Arc::clone(&self.usage),
-            audited_prefixes: config.audit.as_ref().map(|audit| audit.prefixes.clone()),
-            tracer: self.tracer.clone(),
-            key_prefix_depth: config.key_prefix_depth,
-            connection_budget: self.connection_budget,
-            gateway_request_bytes_max: gateway_request_bytes_max(config),
-            status: Arc::clone(&self.status),
-            probe_timeouts: self.probe_timeouts,
-            disconnector: self.disconnector.clone(),
-        }
-    }
 }
 
 /// Hands bound listeners to the threads that accept on them.
@@ -283,7 +244,7 @@ impl Ports {
         tls_acceptor: &TlsAcceptor,
         port: impl Fn(bool) -> Port,
         count: usize,
-        template: &ThreadTemplate<'_>,
+        settings: &ThreadSettings,
     ) -> Result<Vec<ListenAddress>, RunError> {
         let mut addresses = Vec::new();
         let mut per_thread: Vec<Vec<_>> = (0..count).map(|_| Vec::new()).collect();
@@ -296,15 +257,11 @@ impl Ports {
             addresses.push(address);
         }
         for (listeners, balancer) in per_thread.into_iter().zip(AcceptBalancer::for_threads(count)) {
-            let deps = FrontendDeps {
-                settings: template.settings(),
-                listeners,
-                balancer,
-                tls: tls_acceptor.configs(),
-            };
-            template.runtime.spawn_local(spawn_frontend_when_ready(Rc::clone(&self.replica), deps));
+            let deps =
+                FrontendDeps { settings: settings.clone(), listeners, balancer, tls: tls_acceptor.configs() };
+            settings.runtime.spawn_local(spawn_frontend_when_ready(Rc::clone(&self.replica), deps));
         }
-        template.log.info("using frontend threads for client connections", &[("count", &count)]);
+        settings.log.info("using frontend threads for client connections", &[("count", &count)]);
         Ok(addresses)
     }
 }

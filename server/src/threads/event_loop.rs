@@ -14,7 +14,7 @@ use super::disconnector::Disconnector;
 use crate::conn::ConnectionBudget;
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
-use crate::http::{ProbeTimeouts, StatusSource};
+use crate::http::HttpSettings;
 use crate::runtime::Runtime;
 use crate::telemetry::audit::JsonAuditLog;
 use crate::telemetry::logging::Logger;
@@ -31,6 +31,7 @@ pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_millis(50);
 pub(super) const TICK_INTERVAL_MIN: Duration = Duration::from_millis(2);
 
 /// The settings that every event-loop thread needs. They can be sent to a new thread.
+#[derive(Clone)]
 pub(crate) struct ThreadSettings {
     pub runtime: Runtime,
     pub dispatcher: service::Config,
@@ -50,10 +51,7 @@ pub(crate) struct ThreadSettings {
     /// The value of `--kontiki-key-prefix-depth`.
     pub key_prefix_depth: usize,
     pub connection_budget: ConnectionBudget,
-    /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
-    pub gateway_request_bytes_max: Option<usize>,
-    pub status: Arc<StatusSource>,
-    pub probe_timeouts: ProbeTimeouts,
+    pub http: HttpSettings,
     pub disconnector: Disconnector,
 }
 

@@ -25,7 +25,6 @@ use super::handlers::FrontendHandler;
 use super::ticks::TickSchedule;
 use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::LoopState;
-use crate::http::Gateway;
 use crate::runtime::wall_clock;
 use crate::stopwatch::Stopwatch;
 use crate::tls::{SharedConfigs, TlsAcceptor};
@@ -60,16 +59,14 @@ impl FrontendThread {
     ) {
         let FrontendDeps { settings, listeners, balancer, tls } = deps;
         let (runtime, budget) = (settings.runtime, settings.connection_budget);
-        let gateway = Gateway::new(settings.gateway_request_bytes_max);
-        let (status, probe_timeouts) = (Arc::clone(&settings.status), settings.probe_timeouts);
+        let http = settings.http.clone();
         let tls_acceptor = TlsAcceptor::for_frontend(runtime, &settings.log, tls);
         let event_loop = EventLoop::new(settings, view);
         let context = Rc::clone(&event_loop.context);
         context.state.borrow_mut().dispatcher.start_forwarding();
         let connections = Connections::new(Rc::clone(&context), budget);
         let watched = event_loop.disconnector.watch_current_thread(connections.client_sockets.clone(), false);
-        let handler =
-            Rc::new(FrontendHandler { connections, gateway, status, probe_timeouts, balancer, replica });
+        let handler = Rc::new(FrontendHandler { connections, http, balancer, replica });
         let thread = Rc::new(FrontendThread {
             event_loop,
             handler: Rc::clone(&handler),

@@ -4,9 +4,7 @@
 //! how they reach the replica (see [`ReplicaQueries`]), and in that peers connect to the replica thread alone.
 
 use std::io;
-use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use engine::replica::Replica;
 use engine::replica::view::ReadView;
@@ -17,9 +15,7 @@ use service::http::endpoints::Port;
 use super::forward::ReplicaHandle;
 use super::peers::ReplicaTransport;
 use crate::conn::{AcceptBalancer, ConnectionHandler, ConnectionPermit, Connections, SniffedConn, http1};
-use crate::http::{
-    Gateway, GatewayHost, HealthProbes, ProbeTimeouts, ReplicaQueries, StatusSource, serve_http2_request,
-};
+use crate::http::{HttpSettings, ReplicaQueries, serve_http2_request};
 use crate::runtime::Listener;
 use crate::tasks::ReplicaMonitor;
 use crate::telemetry::status::ReplicaStatus;
@@ -27,24 +23,9 @@ use crate::telemetry::status::ReplicaStatus;
 /// Serves the connections of the replica thread.
 pub(crate) struct ReplicaHandler {
     pub(super) connections: Connections<Replica>,
-    pub(super) gateway: Gateway,
-    pub(super) status: Arc<StatusSource>,
-    pub(super) probe_timeouts: ProbeTimeouts,
+    pub(super) http: HttpSettings,
     pub(super) transport: Rc<ReplicaTransport>,
     pub(super) monitor: Rc<ReplicaMonitor>,
-}
-
-impl ReplicaHandler {
-    fn probes(
-        self: &Rc<Self>,
-        remote: Option<SocketAddr>,
-        common_name: Option<String>,
-    ) -> HealthProbes<ReplicaHandler> {
-        let common_name = common_name.map(Rc::from);
-        let host =
-            GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote, common_name };
-        HealthProbes { host, status: Arc::clone(&self.status), timeouts: self.probe_timeouts }
-    }
 }
 
 impl ReplicaQueries for ReplicaHandler {
@@ -67,7 +48,7 @@ impl ConnectionHandler for ReplicaHandler {
 
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         let SniffedConn { stream, remote, port, head, deadline } = conn;
-        let probes = self.probes(remote, self.connections.certificate_user(&stream));
+        let probes = self.http.probes(self, remote, self.connections.certificate_user(&stream));
         http1::serve(stream, head, deadline, &self.connections.client_sockets, &port, &probes).await
     }
 
@@ -85,7 +66,7 @@ impl ConnectionHandler for ReplicaHandler {
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        let probes = self.probes(self.connections.remote(conn), self.connections.user(conn));
+        let probes = self.http.probes(&self, self.connections.remote(conn), self.connections.user(conn));
         serve_http2_request(&probes, conn, &port, request).await;
     }
 }
@@ -93,24 +74,9 @@ impl ConnectionHandler for ReplicaHandler {
 /// Serves the connections of a frontend thread.
 pub(super) struct FrontendHandler {
     pub connections: Connections<ReadView>,
-    pub gateway: Gateway,
-    pub status: Arc<StatusSource>,
-    pub probe_timeouts: ProbeTimeouts,
+    pub http: HttpSettings,
     pub balancer: AcceptBalancer,
     pub replica: ReplicaHandle,
-}
-
-impl FrontendHandler {
-    fn probes(
-        self: &Rc<Self>,
-        remote: Option<SocketAddr>,
-        common_name: Option<String>,
-    ) -> HealthProbes<FrontendHandler> {
-        let common_name = common_name.map(Rc::from);
-        let host =
-            GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote, common_name };
-        HealthProbes { host, status: Arc::clone(&self.status), timeouts: self.probe_timeouts }
-    }
 }
 
 impl ReplicaQueries for FrontendHandler {
@@ -132,20 +98,13 @@ impl ConnectionHandler for FrontendHandler {
     }
 
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
-        let probes = self.probes(conn.remote, self.connections.certificate_user(&conn.stream));
-        http1::serve(
-            conn.stream,
-            conn.head,
-            conn.deadline,
-            &self.connections.client_sockets,
-            &conn.port,
-            &probes,
-        )
-        .await
+        let SniffedConn { stream, remote, port, head, deadline } = conn;
+        let probes = self.http.probes(self, remote, self.connections.certificate_user(&stream));
+        http1::serve(stream, head, deadline, &self.connections.client_sockets, &port, &probes).await
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
-        let probes = self.probes(self.connections.remote(conn), self.connections.user(conn));
+        let probes = self.http.probes(&self, self.connections.remote(conn), self.connections.user(conn));
         serve_http2_request(&probes, conn, &port, request).await;
     }
 }

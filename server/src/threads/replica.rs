@@ -10,7 +10,6 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::replica::view::{ReadStore, ReadView};
@@ -26,7 +25,6 @@ use super::peers::PeerSender;
 use crate::conn::Connections;
 use crate::context::{LoopState, ThreadContext};
 use crate::disk_io::{BlockingIo, DiskIo, WalIo};
-use crate::http::Gateway;
 use crate::runtime::wall_clock;
 use crate::stopwatch::Stopwatch;
 use crate::tasks::{ReplicaMonitor, ServiceJobs};
@@ -78,8 +76,7 @@ impl ReplicaThread {
     }
 
     fn new(deps: ReplicaDeps) -> ReplicaThread {
-        let (budget, gateway) = (deps.settings.connection_budget, deps.settings.gateway_request_bytes_max);
-        let (status, probe_timeouts) = (Arc::clone(&deps.settings.status), deps.settings.probe_timeouts);
+        let (budget, http) = (deps.settings.connection_budget, deps.settings.http.clone());
         let is_tracing = deps.settings.tracer.is_some();
         let event_loop = EventLoop::new(deps.settings, deps.replica);
         let context = || Rc::clone(&event_loop.context);
@@ -97,9 +94,7 @@ impl ReplicaThread {
         let monitor = Rc::new(ReplicaMonitor::new(context()));
         let handler = Rc::new(ReplicaHandler {
             connections: Connections::new(context(), budget),
-            gateway: Gateway::new(gateway),
-            status,
-            probe_timeouts,
+            http,
             transport: Rc::clone(&transport),
             monitor: Rc::clone(&monitor),
         });
