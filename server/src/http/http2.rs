@@ -37,7 +37,7 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
     let context = &*endpoints.host.handler.connections().context;
     let body = std::mem::take(&mut request.body);
     if !body.is_empty() && !gateway::keeps_reservation(&request.target) {
-        context.state.borrow_mut().dispatcher.connections_mut().http(conn).release_credit(request.call);
+        with_http(context, conn, |http| http.release_credit(request.call));
         context.wake();
     }
     let mut call = pin!(serve::respond_http2(&request, body, port, endpoints));
@@ -55,13 +55,7 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
     match response {
         GatewayResponse::Complete(response) => send_response(context, conn, &request, response),
         GatewayResponse::Withheld(_) => {
-            context
-                .state
-                .borrow_mut()
-                .dispatcher
-                .connections_mut()
-                .http(conn)
-                .abandon(Instant::now(), request.call);
+            with_http(context, conn, |http| http.abandon(Instant::now(), request.call));
             context.wake();
         }
         GatewayResponse::Streamed(head, lines) => {
@@ -72,13 +66,21 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
             send_response(context, conn, &request, response);
             call.charge(0);
             // The client's further scrapes wait until it has read this one.
-            let queued =
-                || context.state.borrow_mut().dispatcher.connections_mut().http(conn).queued(request.call);
+            let queued = || with_http(context, conn, |http| http.queued(request.call));
             while call.has_reservation() && queued() > 0 {
                 context.runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
             }
         }
     }
+}
+
+/// Calls `action` with the HTTP side of the connection `conn`.
+fn with_http<S, T>(
+    context: &ThreadContext<S>,
+    conn: ConnId,
+    action: impl FnOnce(&mut HttpConnection<'_>) -> T,
+) -> T {
+    action(&mut context.state.borrow_mut().dispatcher.connections_mut().http(conn))
 }
 
 /// Sends a complete response.
@@ -110,15 +112,8 @@ async fn stream_response<H: ConnectionHandler>(
     mut lines: Box<JsonStream<GatewayHost<H>>>,
 ) {
     // Returns the number of unsent bytes, or `None` if the client is gone.
-    let append = |bytes: &[u8]| {
-        context.state.borrow_mut().dispatcher.connections_mut().http(conn).push_body(call, bytes)
-    };
-    begin_response(
-        &mut context.state.borrow_mut().dispatcher.connections_mut().http(conn),
-        call,
-        &head,
-        None,
-    );
+    let append = |bytes: &[u8]| with_http(context, conn, |http| http.push_body(call, bytes));
+    with_http(context, conn, |http| begin_response(http, call, &head, None));
     loop {
         context.wake();
         let next = poll_fn(|task| lines.poll_line(task));
@@ -137,7 +132,7 @@ async fn stream_response<H: ConnectionHandler>(
             break;
         }
     }
-    context.state.borrow_mut().dispatcher.connections_mut().http(conn).end_response(call);
+    with_http(context, conn, |http| http.end_response(call));
     context.wake();
 }
 
