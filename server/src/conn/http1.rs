@@ -17,7 +17,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use futures_lite::future;
 use service::http::endpoints::Port;
 use service::http::io as http_io;
-use service::http::serve::{self, RequestPhase};
+use service::http::serve;
 use service::http::timeouts::Http1Timer;
 
 use crate::runtime::{LocalNotify, SharedSocket, SharedSockets, Stream};
@@ -43,16 +43,7 @@ pub(crate) async fn serve(
     let stream = TimedStream { _shared: Some(sockets.add(&stream)), stream, deadline: Rc::clone(&deadline) };
     let io = http_io::Rewind::new(Bytes::from(head), http_io::Stream(stream));
     let updated = Rc::clone(&deadline);
-    let on_progress = move |progress| {
-        let now = Instant::now();
-        updated.update(|timer| match progress {
-            RequestPhase::Headers => timer.on_request(now),
-            RequestPhase::Body => timer.on_body(now),
-            RequestPhase::Call => timer.on_call(now),
-            RequestPhase::Streaming => timer.on_streaming(now),
-            RequestPhase::Responding => timer.on_responding(now),
-        });
-    };
+    let on_progress = move |phase| updated.update(|timer| timer.on_phase(Instant::now(), phase));
     let served = serve::serve(io, port, endpoints, on_progress);
     deadline.timeout(served).await.transpose()?;
     Ok(())
@@ -219,6 +210,7 @@ mod tests {
     use service::http::timeouts::SNIFF_TIME_MAX;
 
     use super::*;
+    use service::http::serve::RequestPhase;
 
     #[test]
     fn silent_connection_expires_once_at_its_deadline() {
@@ -246,7 +238,7 @@ mod tests {
         let timeouts = Http1Timeouts::default();
         let deadline = timeouts.register(now, None);
         let mut stream = TimedStream { _shared: None, stream: Vec::new(), deadline: Rc::clone(&deadline) };
-        deadline.update(|timer| timer.on_request(now));
+        deadline.update(|timer| timer.on_phase(now, RequestPhase::Headers));
         assert!(Pin::new(&mut stream).poll_write(&mut context, b"response").is_ready());
         assert!(Pin::new(&mut stream).poll_flush(&mut context).is_ready());
         timeouts.expire(now + Duration::from_secs(86_400), |reason, _| panic!("closed with {reason}"));
@@ -260,10 +252,10 @@ mod tests {
         let deadline = Http1Timeouts::default().register(now, None);
         let mut stream = TimedStream { _shared: None, stream: &b""[..], deadline: Rc::clone(&deadline) };
         let mut work = pin!(deadline.timeout(std::future::pending::<()>()));
-        deadline.update(|timer| timer.on_request(now));
+        deadline.update(|timer| timer.on_phase(now, RequestPhase::Headers));
         assert!(Pin::new(&mut stream).poll_read(&mut context, &mut [0]).is_pending());
         assert!(work.as_mut().poll(&mut context).is_pending());
-        deadline.update(|timer| timer.on_call(now));
+        deadline.update(|timer| timer.on_phase(now, RequestPhase::Call));
         assert!(work.as_mut().poll(&mut context).is_ready());
     }
 }

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use net::h2::abuse::WRITE_STALL_TIME_MAX;
 
+use super::serve::RequestPhase;
+
 /// Time allowed for a new connection to send enough bytes to identify its protocol.
 pub const SNIFF_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time allowed for the request line and headers, measured from their first byte.
@@ -76,14 +78,16 @@ impl Http1Timer {
         }
     }
 
-    /// Records that the request line and headers are complete.
-    pub fn on_request(&mut self, now: Instant) {
-        self.enter(State::Response { started: false }, now);
-    }
-
-    /// Records that the server has started to read the request body.
-    pub fn on_body(&mut self, now: Instant) {
-        self.enter(State::Body, now);
+    /// Records that a request has reached `phase`. After [`RequestPhase::Responding`], the connection is idle once
+    /// the response, or the end of a streamed one, has been flushed.
+    pub fn on_phase(&mut self, now: Instant, phase: RequestPhase) {
+        let state = match phase {
+            RequestPhase::Headers | RequestPhase::Responding => State::Response { started: false },
+            RequestPhase::Body => State::Body,
+            RequestPhase::Call => State::Call,
+            RequestPhase::Streaming => State::Streaming,
+        };
+        self.enter(state, now);
     }
 
     /// Returns whether the client may close its sending side now and still expect the response.
@@ -99,11 +103,6 @@ impl Http1Timer {
         matches!(self.state, State::Unknown | State::Idle | State::Head)
     }
 
-    /// Records that the request is waiting for a gRPC call.
-    pub fn on_call(&mut self, now: Instant) {
-        self.enter(State::Call, now);
-    }
-
     /// Records an attempt to write. `blocked` is true if the socket accepted no bytes.
     pub fn on_sent(&mut self, now: Instant, blocked: bool) {
         self.blocked = blocked;
@@ -114,17 +113,6 @@ impl Http1Timer {
             State::Streaming => self.enter(State::Streaming, now),
             _ => self.enter(State::Response { started: true }, now),
         }
-    }
-
-    /// Records the start of a streamed response.
-    pub fn on_streaming(&mut self, now: Instant) {
-        self.enter(State::Streaming, now);
-    }
-
-    /// Records that the request waits for nothing but the sending of its response, or of the end of its streamed
-    /// response. The connection is idle once that has been flushed.
-    pub fn on_responding(&mut self, now: Instant) {
-        self.enter(State::Response { started: false }, now);
     }
 
     /// Returns the name of the timeout that has expired, if any. It is a limit name that
@@ -171,16 +159,18 @@ mod tests {
     #[test]
     fn each_state_has_its_own_timeout() {
         const DETECTED: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, _| timer.on_http1_detected());
-        const REQUEST: (u64, fn(&mut Http1Timer, Instant)) = (9, |timer, now| timer.on_request(now));
+        const REQUEST: (u64, fn(&mut Http1Timer, Instant)) =
+            (9, |timer, now| timer.on_phase(now, RequestPhase::Headers));
         const SENT: (u64, fn(&mut Http1Timer, Instant)) = (50, |timer, now| timer.on_sent(now, false));
         const FLUSHED: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, now| timer.on_flushed(now, false));
         const BYTE: (u64, fn(&mut Http1Timer, Instant)) = (9, |timer, now| timer.on_received(now));
         check(&[], 9, None);
         check(&[], 10, Some("handshake timeout"));
         check(&[DETECTED], 10, Some("header timeout"));
-        check(&[DETECTED, REQUEST, (9, |timer, now| timer.on_call(now))], 100_000, None);
+        check(&[DETECTED, REQUEST, (9, |timer, now| timer.on_phase(now, RequestPhase::Call))], 100_000, None);
         // curl waits for `100 Continue` before it sends a large body.
-        const BODY: (u64, fn(&mut Http1Timer, Instant)) = (0, |timer, now| timer.on_body(now));
+        const BODY: (u64, fn(&mut Http1Timer, Instant)) =
+            (0, |timer, now| timer.on_phase(now, RequestPhase::Body));
         check(&[DETECTED, REQUEST, BODY, SENT, FLUSHED], 9, None);
         check(&[DETECTED, REQUEST, BODY, SENT, FLUSHED], 10, Some("header timeout"));
         // Receiving more header bytes does not extend the header timeout.
@@ -205,8 +195,8 @@ mod tests {
     #[test]
     fn connection_is_idle_after_a_streamed_response() {
         let mut events: Vec<(u64, TimerEvent)> = vec![
-            (0, Http1Timer::on_streaming),
-            (0, Http1Timer::on_responding),
+            (0, |timer, now| timer.on_phase(now, RequestPhase::Streaming)),
+            (0, |timer, now| timer.on_phase(now, RequestPhase::Responding)),
             (0, |timer, now| timer.on_sent(now, false)),
             (0, |timer, now| timer.on_flushed(now, false)),
         ];
@@ -217,8 +207,10 @@ mod tests {
 
     #[test]
     fn streamed_response_survives_a_stall_shorter_than_two_minutes() {
-        let stalled: [(u64, TimerEvent); 2] =
-            [(0, Http1Timer::on_streaming), (0, |timer, now| timer.on_sent(now, true))];
+        let stalled: [(u64, TimerEvent); 2] = [
+            (0, |timer, now| timer.on_phase(now, RequestPhase::Streaming)),
+            (0, |timer, now| timer.on_sent(now, true)),
+        ];
         check(&stalled, 119, None);
         check(&stalled, 120, Some("write stalled"));
     }
