@@ -138,12 +138,7 @@ impl Dispatcher {
                     let credentials = Credentials::from_call(*is_member, common_name.as_ref(), metadata);
                     let outcome = match self.admit(*is_internal, id, metadata, message, store) {
                         Ok(()) => {
-                            let head = CallHead {
-                                method: id,
-                                requires_leader: metadata.requires_leader(),
-                                source,
-                                identity: None,
-                            };
+                            let head = CallHead::new(id, metadata, source);
                             self.on_request(step, head, credentials, store, |caller| {
                                 user_label.prepare(caller)
                             })?
@@ -163,12 +158,7 @@ impl Dispatcher {
                 grpc::Event::Call { call, method: id, metadata } => {
                     let (call_key, method) = (CallKey { conn, call }, route::method_of(id));
                     let credentials = Credentials::from_call(*is_member, common_name.as_ref(), metadata);
-                    let head = CallHead {
-                        method: id,
-                        requires_leader: metadata.requires_leader(),
-                        source,
-                        identity: None,
-                    };
+                    let head = CallHead::new(id, metadata, source);
                     let admitted = self.admit(*is_internal, id, metadata, &[], store);
                     *renews_leases |= method == Method::LeaseKeepAlive;
                     // Each message of a stream is authenticated, so this only finds the name to report.

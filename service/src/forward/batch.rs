@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use engine::auth::Auth;
 use net::grpc::stats::CallTimings;
-use net::grpc::{CallId, MethodId, Status};
+use net::grpc::{CallId, Metadata, MethodId, Status};
 
 use crate::audit::AuditedCall;
 use crate::authn::{Caller, Credentials};
@@ -74,6 +74,12 @@ pub struct CallHead {
 }
 
 impl CallHead {
+    /// Returns the head of a call that has just arrived. It has no identity yet.
+    #[inline]
+    pub(crate) fn new(method: MethodId, metadata: &Metadata, source: Source) -> CallHead {
+        CallHead { method, requires_leader: metadata.requires_leader(), source, identity: None }
+    }
+
     /// Takes the caller that the frontend thread has determined, unless users or roles have changed since.
     pub(crate) fn take_caller(&mut self, auth: &Auth) -> Option<Caller> {
         let identity =
