@@ -69,7 +69,6 @@ mod restrictions;
 mod rounds;
 mod shedding;
 mod snapshot;
-mod soak;
 mod stall;
 mod start;
 mod status;

@@ -9,6 +9,7 @@ mod caller;
 mod churn;
 mod lasting;
 mod leases;
+mod usage;
 mod users;
 
 use std::collections::BTreeSet;
@@ -32,7 +33,6 @@ use kontiki_tests::harness::wait::wait_until;
 use kontiki_tests::harness::watch::{Watch, watch_range};
 use kontiki_tests::harness::watcher::event_revision;
 use kontiki_tests::harness::workload::{ExpectedErrors, Mix, PREFIX, Workload, current_revision};
-use kontiki_tests::scenarios::soak::{Growth, Usage};
 use serde_json::Value;
 
 use super::FAULTS;
@@ -43,6 +43,7 @@ use crate::subject;
 use caller::{Caller, Endpoints};
 use churn::BackgroundWork;
 use leases::Leases;
+use usage::{Growth, Usage};
 use users::USER;
 
 const MINUTES: u64 = 35;
@@ -164,8 +165,8 @@ impl Soak {
                 remaining.clone_from(&usual);
             }
             self.run_one_of(&mut remaining)?;
-            member.push(Usage::read_without_cache(id, &data_dir)?);
-            backup.push(Usage::read_without_cache(self.backup.process.id(), Path::new(&self.target))?);
+            member.push(Usage::read(id, &data_dir)?);
+            backup.push(Usage::read(self.backup.process.id(), Path::new(&self.target))?);
             println!("member: {}; backup: {}", member[self.round - 1], backup[self.round - 1]);
             let backup_mib = backup[self.round - 1].take_disk_mib();
             ensure!(backup_mib <= BACKUP_MIB_MAX, "the backup takes {backup_mib} MiB");

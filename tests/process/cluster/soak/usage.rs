@@ -1,16 +1,13 @@
-//! Reports the server's resource usage once a minute, and detects whether it grows over the run.
+//! Measures the resource usage of a process, and detects whether it grows over the run.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
 
-use crate::harness::memory::{mapped_bytes, resident_bytes};
-
-use super::latency_log::Minute;
+use kontiki_tests::harness::memory::{mapped_bytes, resident_bytes};
 
 /// Usage counts as growing if it exceeds this percentage of the earlier value plus the resource's tolerance.
 const STABLE_PERCENT_MAX: u64 = 110;
@@ -23,52 +20,39 @@ const POOL_THREADS_MAX: u64 = 64;
 
 /// The server's usage of each resource in `RESOURCES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage([u64; RESOURCES.len()]);
+pub(super) struct Usage([u64; RESOURCES.len()]);
 
 /// The measured resources, each with the amount by which it may fluctuate.
 const RESOURCES: [Resource; 5] =
     [("disk MiB", 64), ("resident MiB", 24), ("file-backed MiB", 24), ("descriptors", 8), ("mappings", 16)];
 
 impl Usage {
-    /// Measures the server `process` and its data directory.
+    /// Measures `process` and its data directory.
+    ///
+    /// The files in `data_dir` that the process maps as a cache are left out, because their amount varies widely with
+    /// faults. Mappings of deleted files still count. The stacks of the blocking thread pools are left out too, up to
+    /// their fixed size. A pool grows whenever a fault makes more of its jobs wait than ever before, and keeps its
+    /// threads.
     ///
     /// # Errors
     ///
     /// Fails if the process has exited, or if the directory cannot be listed.
-    pub fn read(process: u32, data_dir: &Path) -> io::Result<Usage> {
+    pub(super) fn read(process: u32, data_dir: &Path) -> io::Result<Usage> {
         let proc = Path::new("/proc").join(process.to_string());
-        let mib = |bytes: u64| bytes >> 20;
-        Ok(Usage([
-            mib(disk_bytes(data_dir)? + removed_bytes(&proc)?),
-            mib(resident_bytes(process)?),
-            mib(mapped_bytes(process)?),
-            fs::read_dir(proc.join("fd"))?.count() as u64,
-            fs::read_to_string(proc.join("maps"))?.lines().count() as u64,
-        ]))
-    }
-
-    /// Returns the disk space in MiB, and leaves zero in its place.
-    pub fn take_disk_mib(&mut self) -> u64 {
-        std::mem::take(&mut self.0[0])
-    }
-
-    /// Works like [`Usage::read`], but leaves out the files in `data_dir` that the process maps as a cache. Their
-    /// amount varies widely with faults. Mappings of deleted files still count.
-    ///
-    /// It also leaves out the stacks of the blocking thread pools, up to their fixed size. A pool grows whenever a
-    /// fault makes more of its jobs wait than ever before, and keeps its threads.
-    ///
-    /// # Errors
-    ///
-    /// See [`Usage::read`].
-    pub fn read_without_cache(process: u32, data_dir: &Path) -> io::Result<Usage> {
-        let Usage([disk, resident, mapped, descriptors, _]) = Usage::read(process, data_dir)?;
-        let (maps, dir) = (fs::read_to_string(format!("/proc/{process}/maps"))?, data_dir.canonicalize()?);
+        let disk = (disk_bytes(data_dir)? + removed_bytes(&proc)?) >> 20;
+        let (resident, mapped) = (resident_bytes(process)? >> 20, mapped_bytes(process)? >> 20);
+        let descriptors = fs::read_dir(proc.join("fd"))?.count() as u64;
+        let (maps, dir) = (fs::read_to_string(proc.join("maps"))?, data_dir.canonicalize()?);
         let is_cache = |line: &str| line.contains(&*dir.to_string_lossy()) && !line.ends_with("(deleted)");
         let mappings = maps.lines().filter(|line| !is_cache(line)).count() as u64;
         let mappings =
             mappings.saturating_sub(MAPPINGS_PER_THREAD * pool_threads(process)?.min(POOL_THREADS_MAX));
         Ok(Usage([disk, resident.saturating_sub(mapped), mapped.saturating_sub(disk), descriptors, mappings]))
+    }
+
+    /// Returns the disk space in MiB, and leaves zero in its place.
+    pub(super) fn take_disk_mib(&mut self) -> u64 {
+        std::mem::take(&mut self.0[0])
     }
 }
 
@@ -111,64 +95,6 @@ fn removed_bytes(proc: &Path) -> io::Result<u64> {
     Ok(removed.into_values().sum())
 }
 
-/// A Markdown table that is written to standard output and to a file.
-#[derive(Debug)]
-pub(super) struct Table {
-    file: File,
-    rows: Vec<Usage>,
-}
-
-impl Table {
-    /// Creates the file at `path` and writes the table header.
-    pub(super) fn create(path: &Path) -> io::Result<Table> {
-        let mut table = Table { file: File::create(path)?, rows: Vec::new() };
-        let resources = RESOURCES.map(|(name, _)| name).join(" | ");
-        table.write_line(&format!(
-            "| minute | requests | p50 | p99 | slowest | slowest request | longest list | {resources} | send \
-             delay | host wakeup delay | host sync time |"
-        ))?;
-        table.write_line(&format!("|{}", "---|".repeat(10 + RESOURCES.len())))?;
-        Ok(table)
-    }
-
-    /// Writes `line` to standard output and to the file.
-    pub(super) fn write_line(&mut self, line: &str) -> io::Result<()> {
-        println!("{line}");
-        writeln!(self.file, "{line}")
-    }
-
-    /// Adds the row for `minute`. The last argument holds the host's longest wakeup delay and sync time.
-    pub(super) fn add(
-        &mut self,
-        minute: u64,
-        usage: Usage,
-        mut requests: Minute,
-        (wakeup_delay, sync_time): (Duration, Duration),
-    ) -> io::Result<()> {
-        let (p50, p99) = (requests.percentile(50), requests.percentile(99));
-        let (slowest, operation) = requests.slowest;
-        let resources = usage.0.map(|resource| resource.to_string()).join(" | ");
-        self.rows.push(usage);
-        self.write_line(&format!(
-            "| {minute} | {} | {p50:.1?} | {p99:.1?} | {slowest:.1?} | {operation} | {:.0?} | \
-             {resources} | {:.1?} | {wakeup_delay:.1?} | {sync_time:.1?} |",
-            requests.count(),
-            requests.list,
-            requests.send_delay,
-        ))
-    }
-
-    /// Returns the number of rows.
-    pub(super) fn minutes(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Returns the growth over all rows.
-    pub(super) fn growth(&self) -> Growth {
-        Growth::of(&self.rows)
-    }
-}
-
 fn median(rows: &[Usage]) -> Usage {
     Usage(std::array::from_fn(|resource| {
         let mut values: Vec<_> = rows.iter().map(|line| line.0[resource]).collect();
@@ -182,12 +108,12 @@ type Resource = (&'static str, u64);
 
 /// The usage of each resource in the second and the last quarter. It is empty if the run was too short.
 #[derive(Debug)]
-pub struct Growth(Vec<(Resource, (u64, u64))>);
+pub(super) struct Growth(Vec<(Resource, (u64, u64))>);
 
 impl Growth {
     /// Compares the median usage in the last quarter of the run with that in the second. The first quarter is
     /// ignored, because the store is still filling.
-    pub fn of(rows: &[Usage]) -> Growth {
+    pub(super) fn of(rows: &[Usage]) -> Growth {
         let quarter = rows.len() / 4;
         if rows.len() < ROWS_MIN {
             return Growth(Vec::new());
@@ -203,7 +129,7 @@ impl Growth {
     }
 
     /// Returns whether no resource has grown.
-    pub fn is_stable(&self) -> bool {
+    pub(super) fn is_stable(&self) -> bool {
         self.0
             .iter()
             .all(|((_, tolerance), (before, after))| *after <= before * STABLE_PERCENT_MAX / 100 + tolerance)
@@ -231,13 +157,12 @@ mod tests {
     #[test]
     fn only_growth_after_the_first_quarter_is_reported() {
         let growth = |resource: usize, grows: fn(u64) -> u64| {
-            let file = File::options().write(true).open("/dev/null").unwrap();
             let rows = (0..40).map(|minute| {
                 let mut usage = Usage([300, 100, 50, 90, 120]);
                 usage.0[resource] += grows(minute);
                 usage
             });
-            Table { file, rows: rows.collect() }.growth().is_stable()
+            Growth::of(&rows.collect::<Vec<_>>()).is_stable()
         };
         for resource in 0..RESOURCES.len() {
             assert!(growth(resource, |minute| minute.min(10) * 50), "filling");
