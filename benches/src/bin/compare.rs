@@ -5,7 +5,7 @@ use std::error::Error;
 use std::process::ExitCode;
 
 use clap::Parser;
-use kontiki_benches::compare::{Args, GOALS_LEGEND, Report, Results, baseline_table, goal_table, run_parts};
+use kontiki_benches::compare::{Args, Report, Results, baseline_table, run_parts};
 use kontiki_tests::harness::scratch::{scratch_root, workspace};
 
 fn main() -> ExitCode {
@@ -23,12 +23,9 @@ fn run(args: &Args) -> Result<(), Box<dyn Error>> {
     for (name, parts) in args.reports() {
         let mut results = Results::default();
         let outcome = run_parts(&contenders, &parts, &options, &mut results);
-        let (baseline, goals) = (baseline_table(&results), goal_table(&results, options.keys));
+        let baseline = baseline_table(&results);
         if !baseline.is_empty() {
             print!("\n{baseline}");
-        }
-        if !goals.is_empty() {
-            print!("\n{GOALS_LEGEND}\n\n{goals}");
         }
         // A failed run still gets a report, but a run that measured nothing does not replace the old one.
         if !args.no_report && !results.servers().is_empty() {

@@ -25,8 +25,7 @@ directory on the disk that you want to measure. Restarts use a cold page cache o
 #[derive(Debug, Parser)]
 #[command(name = "compare", bin_name = "cargo xtask bench", after_help = AFTER_HELP)]
 pub struct Args {
-    /// Run only this part; can be repeated (default: all parts except soak, node-leases, tail,
-    /// worst-cases and cost)
+    /// Run only this part; can be repeated (default: all parts except node-leases, tail and worst-cases)
     #[arg(long = "part", value_name = "PART", value_delimiter = ',')]
     parts: Vec<Part>,
 
@@ -94,10 +93,6 @@ pub struct Args {
     #[arg(long, value_name = "N")]
     catch_up_mb: Option<u64>,
 
-    /// Duration of the soak part in minutes
-    #[arg(long, value_name = "N", default_value_t = 30)]
-    soak_minutes: u64,
-
     /// Seconds for which the node-leases part must sustain a rate, and for which the tail part is quiet
     /// (default: 300, or 10 with --quick)
     #[arg(long, value_name = "N", value_parser = positive::<u64>())]
@@ -148,7 +143,6 @@ impl Args {
             value_len: 256,
             puts_before_kill: self.puts_before_kill,
             catch_up_mb: self.catch_up_mb.unwrap_or(catch_up_mb),
-            soak_minutes: self.soak_minutes,
             sustain: Duration::from_secs(self.sustain_seconds.unwrap_or(sustain_seconds)),
             only: self.only.clone(),
             exact: self.exact,
@@ -248,17 +242,7 @@ mod tests {
         let names: Vec<_> = parse("").reports().into_iter().map(|(name, _)| name).collect();
         assert_eq!(
             names,
-            [
-                "throughput",
-                "kubernetes",
-                "updates",
-                "idle",
-                "restart",
-                "maintenance",
-                "cluster",
-                "slow-disk",
-                "consistent-reads"
-            ]
+            ["throughput", "kubernetes", "updates", "idle", "restart", "cluster", "consistent-reads"]
         );
         assert_eq!(
             parse("--part throughput,idle --label overview").reports(),

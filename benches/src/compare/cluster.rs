@@ -45,9 +45,9 @@ const fn closed(streams: usize) -> LoadMode {
 
 /// The names of the constant-rate scenarios: with all members up, with one follower down, and while that
 /// follower catches up.
-pub(super) const ALL_MEMBERS_UP: &str = "3 members: put at 2000/s";
-pub(super) const FOLLOWER_DOWN: &str = "3 members: put at 2000/s, one follower down";
-pub(super) const FOLLOWER_CATCHING_UP: &str = "3 members: put at 2000/s, follower catching up";
+const ALL_MEMBERS_UP: &str = "3 members: put at 2000/s";
+const FOLLOWER_DOWN: &str = "3 members: put at 2000/s, one follower down";
+const FOLLOWER_CATCHING_UP: &str = "3 members: put at 2000/s, follower catching up";
 
 /// The scenarios that stop a follower must come last, because it stays down.
 const SCENARIOS: [Scenario; 13] = [
@@ -82,7 +82,7 @@ const RENEWALS: [(&str, usize, Endpoint); 4] = [
 ];
 
 /// The name of the time that the restarted follower needs to catch up.
-pub(super) const CATCH_UP: &str = "3 members: follower catch-up time";
+const CATCH_UP: &str = "3 members: follower catch-up time";
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size of the values that are written while the follower is down. It is typical of a Kubernetes pod.
 const MISSED_VALUE_LEN: usize = 8_000;

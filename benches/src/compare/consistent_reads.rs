@@ -22,8 +22,8 @@ use super::results::{Results, Sample};
 use super::scenario::Options;
 
 /// The names of the two scenarios in reports.
-pub(super) const ONE_ENDPOINT: &str = "consistent read, one endpoint";
-pub(super) const THREE_ENDPOINTS: &str = "consistent read, three endpoints";
+const ONE_ENDPOINT: &str = "consistent read, one endpoint";
+const THREE_ENDPOINTS: &str = "consistent read, three endpoints";
 
 /// The API server's shortest interval between two progress requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);

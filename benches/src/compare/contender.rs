@@ -32,7 +32,7 @@ pub const NO_FSYNC: &str = "etcd 3.7, no fsync";
 /// The name of Redis in reports.
 pub(super) const REDIS: &str = "Redis";
 /// The name of ZooKeeper in reports.
-pub(super) const ZOOKEEPER: &str = "ZooKeeper";
+const ZOOKEEPER: &str = "ZooKeeper";
 /// The name of etcd 3.6 in reports.
 pub(super) const ETCD_36: &str = "etcd 3.6";
 /// The name of Kontiki with `--kontiki-threads=2` in reports.

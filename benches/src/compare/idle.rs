@@ -25,9 +25,9 @@ const PREFIX: &str = "objects/";
 const VALUE_LEN: usize = 64;
 
 /// The names of the three measurements in reports.
-pub(super) const IDLE_CPU: &str = "idle CPU, empty store";
-pub(super) const IDLE_MEMORY: &str = "idle memory, empty store";
-pub(super) const LOADED_MEMORY: &str = "idle memory, 60 s after loading small keys";
+const IDLE_CPU: &str = "idle CPU, empty store";
+const IDLE_MEMORY: &str = "idle memory, empty store";
+const LOADED_MEMORY: &str = "idle memory, 60 s after loading small keys";
 
 /// Starts a server and runs one round. Both measurements of the empty store are always taken, whereas the
 /// slow measurement of the filled store is taken only if it is selected.

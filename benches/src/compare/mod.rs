@@ -11,8 +11,7 @@
 //! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
 //! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
 //! of the other stores. `counters` and `host` read from the kernel, and `volume` imitates a cloud volume.
-//! `report` writes the files, with the help of `baseline` and `chart`. `goals` checks the results, and `args`
-//! defines the command line.
+//! `report` writes the files, with the help of `baseline` and `chart`. `args` defines the command line.
 
 mod args;
 mod baseline;
@@ -21,14 +20,11 @@ mod clientv3;
 mod cluster;
 mod consistent_reads;
 mod contender;
-mod cost;
 mod counters;
 mod etcd_benchmark;
-mod goals;
 mod host;
 mod idle;
 mod kubernetes;
-mod maintenance;
 mod node_leases;
 mod pipeline;
 mod redis;
@@ -36,8 +32,6 @@ mod report;
 mod restart;
 mod results;
 mod scenario;
-mod slow_disk;
-mod soak;
 mod tail;
 mod updates;
 mod volume;
@@ -51,7 +45,6 @@ use clap::ValueEnum;
 pub use args::Args;
 pub use baseline::baseline_table;
 pub use contender::{BASELINE, Contender, ETCD, KONTIKI, NO_FSYNC, NotInstalled, Protocol, RunningServer};
-pub use goals::{GOALS_LEGEND, goal_table};
 pub use report::Report;
 pub use results::{Cost, Metric, Results, Sample};
 pub use scenario::{Options, SCENARIOS, Scenario};
@@ -69,14 +62,8 @@ pub enum Part {
     Idle,
     /// Time to the first read after a graceful shutdown and after kill -9.
     Restart,
-    /// Put latency during a checkpoint, a snapshot, and compaction with defragmentation.
-    Maintenance,
     /// Three members on this host, including the loss and the return of a follower.
     Cluster,
-    /// Three members whose leader has a throttled disk (requires root).
-    SlowDisk,
-    /// A long run of puts at half of the maximum rate (runs only if named).
-    Soak,
     /// The highest sustained rate of Kubernetes node heartbeats over mutual TLS (runs only if named).
     NodeLeases,
     /// Latency of three members at a moderate rate, during each kind of maintenance (runs only if named).
@@ -85,8 +72,6 @@ pub enum Part {
     ConsistentReads,
     /// Cold starts, old revisions, resuming watches, small members and limited IOPS (runs only if named).
     WorstCases,
-    /// Everything that has a goal relative to --baseline, taken from three other parts (runs only if named).
-    Cost,
 }
 
 impl Part {
@@ -97,7 +82,7 @@ impl Part {
 
     /// Returns whether this part runs if the command line names no part.
     fn runs_by_default(self) -> bool {
-        !matches!(self, Part::Soak | Part::NodeLeases | Part::Tail | Part::WorstCases | Part::Cost)
+        !matches!(self, Part::NodeLeases | Part::Tail | Part::WorstCases)
     }
 
     /// Returns whether `contender` takes part.
@@ -126,17 +111,12 @@ pub fn run_parts(
         let (rounds, run_round): (usize, RunRound) = match part {
             Part::Throughput => (options.rounds, scenario::run_scenarios),
             Part::Updates => (options.rounds, updates::run_updates),
-            Part::Maintenance => (options.rounds, maintenance::run_maintenance),
             Part::Cluster => (options.rounds, cluster::run_cluster),
             Part::Tail => (options.rounds, tail::run_tail),
             Part::ConsistentReads => (options.rounds, consistent_reads::run_consistent_reads),
             Part::Idle => (options.idle_rounds, |contender, options, _, results| {
                 idle::run_idle(contender, options, results)
             }),
-            Part::SlowDisk => (options.rounds, |contender, options, _, results| {
-                slow_disk::run_slow_disk(contender, options, results)
-            }),
-            Part::Soak => (1, |contender, options, _, results| soak::run_soak(contender, options, results)),
             // The remaining parts run their rounds themselves, because they keep state between them.
             Part::Restart => {
                 restart::run_restarts(&included, options, results)?;
@@ -152,10 +132,6 @@ pub fn run_parts(
             }
             Part::WorstCases => {
                 worst_cases::run_worst_cases(&included, options, results)?;
-                continue;
-            }
-            Part::Cost => {
-                cost::run_cost(contenders, options, results)?;
                 continue;
             }
         };

@@ -22,8 +22,8 @@ use super::results::Results;
 use super::scenario::{OVERLOADED, Options, measure_usage};
 
 /// The names of the two scenarios in reports.
-pub(super) const NODE_LEASES: &str = "1 member: node leases";
-pub(super) const CLUSTER_NODE_LEASES: &str = "3 members: node leases";
+const NODE_LEASES: &str = "1 member: node leases";
+const CLUSTER_NODE_LEASES: &str = "3 members: node leases";
 
 /// The size in bytes of an encoded Lease object.
 pub(super) const LEASE_LEN: usize = 400;

@@ -7,10 +7,9 @@ use std::{fs, io};
 
 use super::baseline::baseline_table;
 use super::contender::{Contender, ETCD_FLAGS, Protocol};
-use super::goals::goal_table;
 use super::results::{Metric, Results};
 use super::scenario::Options;
-use super::{Part, chart, cost, host, node_leases};
+use super::{Part, chart, host, node_leases};
 
 const INTRODUCTION: &str = "\
 Values are medians over the rounds, with the minimum and maximum in parentheses. In a scenario name, `10x100`
@@ -20,10 +19,6 @@ See the [benchmark guide](../../README.md) for the method and the scenarios.";
 const BASELINE_LEGEND: &str = "\
 Each ratio is Kontiki's median divided by the baseline's. Higher is better for ops/s, and lower is better for
 all other metrics. The last column shows how much the ratio varied between rounds.";
-
-const WORST_CASES_LEGEND: &str = "\
-Each ratio is Kontiki's median divided by that of the server under \"Relative to\", and lower is better. The
-[benchmark guide](../../README.md#worst-cases) describes the data and the flags of each scenario.";
 
 /// The flags whose values are paths on this machine, which a report does not show.
 const PATH_FLAGS: [&str; 3] = ["--subject", "--baseline", "--reference"];
@@ -79,13 +74,8 @@ impl Report<'_> {
         }
         let missing =
             results.missing.iter().map(|(what, rounds)| format!("- {what} (rounds affected: {rounds})\n"));
-        let goals = match self.parts {
-            [Part::WorstCases] => goal_table(results, self.options.keys),
-            _ => String::new(),
-        };
         let sections = [
             ("Setup", None, self.setup(data)),
-            ("Goals", Some(WORST_CASES_LEGEND), goals),
             ("Comparison with the baseline", Some(BASELINE_LEGEND), baseline_table(results)),
             ("Throughput and latency", None, sample_table(results)),
             ("Times and resource usage", None, single_value_table(results)),
@@ -120,7 +110,7 @@ impl Report<'_> {
         text += &format!("- Flags for Kontiki and etcd: `{}`\n", ETCD_FLAGS.join(" "));
         text += &format!("- Command: `{}`\n", command_line(std::env::args().skip(1)));
 
-        let Options { rounds, idle_rounds, soak_minutes, duration, keys, value_len, .. } = *self.options;
+        let Options { rounds, idle_rounds, duration, keys, value_len, .. } = *self.options;
         let has_own_data = |part: &Part| {
             matches!(
                 part,
@@ -135,21 +125,11 @@ impl Report<'_> {
         if !self.parts.iter().all(has_own_data) {
             text += &format!("- Data: {keys} random keys of 16 bytes, with values of {value_len} bytes\n");
         }
-        if !self.parts.iter().all(|part| matches!(part, Part::Soak | Part::NodeLeases)) {
+        if self.parts != [Part::NodeLeases] {
             text += &format!("- Rounds: {rounds}, with {} s per scenario\n", duration.as_secs_f64());
         }
         if self.parts.contains(&Part::Idle) && idle_rounds != rounds {
             text += &format!("- Rounds of the idle measurements: {idle_rounds}\n");
-        }
-        if self.parts.contains(&Part::Soak) {
-            text += &format!("- Soak: {soak_minutes} minutes, each of which counts as a round\n");
-        }
-        if self.parts.contains(&Part::Cost) {
-            text += &format!(
-                "- Exceptions: puts and lists use {} keys, and compare-and-swap runs for {} s\n",
-                keys.min(cost::THROUGHPUT_KEYS_MAX),
-                duration.max(cost::UPDATE_DURATION_MIN).as_secs_f64()
-            );
         }
         if self.parts.contains(&Part::Tail) {
             text += &format!("- Tail latency: {keys} objects of {} bytes\n", node_leases::LEASE_LEN);

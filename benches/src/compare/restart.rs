@@ -29,8 +29,8 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The names of the two restart times in reports.
-pub(super) const AFTER_SIGTERM: &str = "restart to first read, after SIGTERM";
-pub(super) const AFTER_KILL: &str = "restart to first read, after kill -9";
+const AFTER_SIGTERM: &str = "restart to first read, after SIGTERM";
+const AFTER_KILL: &str = "restart to first read, after kill -9";
 
 /// Fills one store for each contender, and then runs all rounds on these stores. Only one server runs at a
 /// time.

@@ -77,7 +77,7 @@ const fn basic(name: &'static str, connections: usize, generator: Generator) -> 
 /// In a name, `10x100` means 10 connections with 100 requests in flight on each. An operation is one request,
 /// except in the watch scenarios, where it is one delivered event, and where the name says `per key`.
 pub const SCENARIOS: &[Scenario] = &[
-    scenario(HEALTH_CHECK, 1, Closed(HealthCheck, 1)),
+    scenario("health check 1x1", 1, Closed(HealthCheck, 1)),
     basic("put 1x1", 1, Closed(Put, 1)),
     scenario("put 10x10", 10, Closed(Put, 10)),
     scenario("put 70x4", 70, Closed(Put, 4)),
@@ -114,7 +114,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("list page of 500 keys, 10x1", 10, Read(ReadKind::Pages(500), 1)),
     scenario("list page of 1000 keys, 10x1", 10, Read(ReadKind::Pages(1_000), 1)),
     scenario("list page of 10000 keys, 10x1", 10, Read(ReadKind::Pages(10_000), 1)),
-    scenario(LIST_PER_KEY, 10, Read(ReadKind::Keys(10_000), 1)),
+    scenario("list in pages of 10000 keys, 10x1, per key", 10, Read(ReadKind::Keys(10_000), 1)),
     scenario("Kubernetes mix 70x4", 70, Generator::Mix(4, None)),
     scenario("Kubernetes mix at 2000/s", 70, Generator::Mix(4, Some(2_000))),
     scenario("watch events, 1000 watchers on one prefix", 10, Watch(1_000, WatchScope::SharedPrefix, 100)),
@@ -146,8 +146,6 @@ pub struct Options {
     pub puts_before_kill: u64,
     /// The megabytes that the `cluster` part writes while a follower is down.
     pub catch_up_mb: u64,
-    /// The duration of the `soak` part in minutes.
-    pub soak_minutes: u64,
     /// How long a server must sustain its rate in the `node-leases` part.
     pub sustain: Duration,
     /// If not empty, a scenario runs only if its name contains one of these texts.
@@ -201,12 +199,8 @@ impl Options {
 /// The name of the initial filling of a store in reports.
 pub(super) const INITIAL_LOAD: &str = "initial load 10x100";
 
-/// The name of the list scenario in which an operation is one key.
-pub(super) const LIST_PER_KEY: &str = "list in pages of 10000 keys, 10x1, per key";
-
-/// The names of the two measurements whose sum is a lower bound for the latency of a single put.
-pub(super) const HEALTH_CHECK: &str = "health check 1x1";
-pub(super) const RAW_DISK_WRITE: &str = "raw disk write with O_DSYNC, p50";
+/// The name of the disk's own latency. Together with that of a health check, it is a lower bound for a single put.
+const RAW_DISK_WRITE: &str = "raw disk write with O_DSYNC, p50";
 
 /// Starts and fills a server, and runs one round of the selected scenarios that apply to it.
 pub(super) fn run_scenarios(

@@ -22,7 +22,7 @@ use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::remote_clients::{use_idle_priority, with_realtime_priority};
 use kontiki_tests::harness::requests::{op, put, range};
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::wire::Request;
+use kontiki_tests::harness::wire::{Conn, Request};
 use load::{LoadMode, Method, Plan, Target, Workload, key_bytes, random_value, run_with_callback};
 use prost::Message;
 
@@ -30,7 +30,6 @@ use crate::streams::{Pace, UpdatePlan, Updates};
 
 use super::cluster;
 use super::contender::Contender;
-use super::maintenance::{compact_and_defragment, download_snapshot};
 use super::node_leases::LEASE_LEN;
 use super::results::{Results, Sample};
 use super::scenario::{OVERLOADED, Options, UNLIMITED, measure_usage};
@@ -46,16 +45,18 @@ const SETTLE_TIME: Duration = Duration::from_secs(8);
 const COMPACTIONS: u32 = 3;
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(6);
 const PAGE_KEYS: i64 = 10_000;
+/// The timeout for the Snapshot, Compact and Defragment calls.
+const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A phase is left out if the hypervisor has taken more than this fraction of the CPU time.
 const STEAL_MAX: f64 = 0.1;
 
 /// The names of the phases' updates in reports, for a client of the leader with the default settings.
-pub(super) const QUIET: &str = "updates, quiet";
-pub(super) const COMPACTING: &str = "updates, a compaction every 6 s";
-pub(super) const SAVING: &str = "updates, snapshot save";
-pub(super) const LISTING: &str = "updates, paginated list";
-pub(super) const DEFRAGMENTING: &str = "updates, compaction and defragmentation";
-pub(super) const REPLACING: &str = "updates, replacing a member";
+const QUIET: &str = "updates, quiet";
+const COMPACTING: &str = "updates, a compaction every 6 s";
+const SAVING: &str = "updates, snapshot save";
+const LISTING: &str = "updates, paginated list";
+const DEFRAGMENTING: &str = "updates, compaction and defragmentation";
+const REPLACING: &str = "updates, replacing a member";
 
 /// The ways in which the cluster is set up and called.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -300,5 +301,31 @@ fn list_for(address: SocketAddr, duration: Duration) -> io::Result<()> {
             return Err(io::Error::other(format!("a page of the list failed: {status:?}")));
         }
     }
+    Ok(())
+}
+
+/// Downloads a snapshot and discards it, because in production the file would be written on another machine.
+fn download_snapshot(address: SocketAddr) -> io::Result<()> {
+    use_idle_priority();
+    let mut conn = Conn::open(address)?;
+    conn.set_read_timeout(MAINTENANCE_TIMEOUT)?;
+    let stream = conn.start(&Request::grpc("/etcdserverpb.Maintenance/Snapshot", &[]))?;
+    while conn.take_body(stream)?.is_some() {}
+    match conn.finish(stream)?.status() {
+        Some(status) if status.code == 0 => Ok(()),
+        status => Err(io::Error::other(format!("the Snapshot call failed: {status:?}"))),
+    }
+}
+
+/// Compacts at `revision` and defragments. Returns when the disk space has been reclaimed.
+fn compact_and_defragment(address: SocketAddr, revision: i64) -> io::Result<()> {
+    let mut client = Client::open(address)?;
+    client.conn().set_read_timeout(MAINTENANCE_TIMEOUT)?;
+    let failed = |status| io::Error::other(format!("compaction or defragmentation failed: {status:?}"));
+    client.compact(revision, true)?.map_err(failed)?;
+    let defragment = "/etcdserverpb.Maintenance/Defragment";
+    client
+        .call::<_, pb::DefragmentResponse>(defragment, &pb::DefragmentRequest::default())?
+        .map_err(failed)?;
     Ok(())
 }

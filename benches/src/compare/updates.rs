@@ -19,7 +19,7 @@ use super::scenario::{OVERLOADED, Options, measure_usage};
 /// The names of the three measurements in reports.
 pub(super) const UPDATES: &str = "compare-and-swap 4 KiB 70x4";
 pub(super) const CLUSTER_UPDATES: &str = "3 members: compare-and-swap 4 KiB 70x4";
-pub(super) const UPDATE_MEMORY: &str = "anonymous memory after 40 s of compare-and-swap at 4000/s";
+const UPDATE_MEMORY: &str = "anonymous memory after 40 s of compare-and-swap at 4000/s";
 
 /// Compactions are frequent, so that a measurement of a few seconds contains several.
 const PLAN: UpdatePlan = UpdatePlan {

@@ -7,15 +7,11 @@
 mod catch_up;
 mod interference;
 mod large_store;
-mod lifecycle;
 mod outages;
-mod peer_latency;
 mod report;
 mod round_trips;
-mod scenarios;
 mod side_by_side;
 mod switch_outage;
-mod tls;
 mod write_gap;
 
 use std::net::SocketAddr;
@@ -27,7 +23,6 @@ use anyhow::{Result, anyhow};
 use clap::{Parser, ValueEnum};
 use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
-use kontiki_tests::scenarios::soak;
 
 use report::Report;
 
@@ -38,23 +33,22 @@ use report::Report;
 #[derive(Debug, Parser)]
 #[command(name = "targets")]
 struct Args {
-    /// The measurements to take [default: all except partitions, soak, large-store and those that need etcd]
+    /// The measurements to take [default: lists, floods and stall]
     measurements: Vec<Measurement>,
 
     /// Use large stores and many samples, and remove the allowances for noise from the targets
     #[arg(long)]
     full: bool,
 
-    /// For soak and large-store: the duration of the load [default: 120 and 20]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    minutes: Option<u64>,
+    /// For large-store: the duration of the load
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
+    minutes: u64,
 
-    /// For soak and large-store: the number of requests per second
+    /// For large-store: the number of requests per second
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
 
-    /// For soak, outages and switch-outage: the file for a copy of the table [default: NAME.md in the test data
-    /// directory]
+    /// For outages and switch-outage: the file for a copy of the table [default: NAME.md in the test data directory]
     #[arg(long, value_name = "FILE")]
     table: Option<PathBuf>,
 
@@ -84,34 +78,14 @@ struct Args {
 /// The available measurements. The comment on each variant is its description in `--help`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Measurement {
-    /// The time from a first start to a healthy server
-    Start,
-    /// The latency of kubeadm's probes, and the time from SIGTERM to the exit
-    Lifecycle,
-    /// The delivery of watch events from disk
-    Watch,
-    /// Certificate rotation, the handshake timeout, and puts during handshakes
-    Tls,
-    /// The expiry of thousands of leases, and puts in the meantime
-    Leases,
-    /// The time that reclaim takes after deletes and a compaction
-    Reclaim,
     /// Puts during 100 concurrent full lists
     Lists,
     /// A well-behaved client while others exceed the connection limits (Kontiki only)
     Floods,
     /// Requests for cached keys while disk reads are stalled (Kontiki with test-only flags)
     Stall,
-    /// Puts, leader transfers and failover with a 1 ms round trip between members
-    PeerLatency,
-    /// The gaps between writes while members are restarted and replaced
-    Cluster,
-    /// The gaps between writes during one-way network partitions (needs root)
-    Partitions,
     /// The outages of clients during a fault on one of three members (needs root, etcd, Go and HAProxy)
     Outages,
-    /// Slow requests during hours of Kubernetes-like load
-    Soak,
     /// The pause in writes during a switch from etcd, and during a rollback (needs etcd)
     SwitchOutage,
     /// The network round trips per request, with 40 ms between members (needs etcd)
@@ -127,40 +101,14 @@ enum Measurement {
 }
 
 impl Measurement {
-    /// Returns whether the measurement runs when none is named.
-    fn is_default(&self) -> bool {
-        use Measurement::{
-            CatchUp, LargeStore, LogMemory, Outages, Partitions, RoundTrips, SlowLink, Soak, SwitchOutage,
-        };
-        let needs_etcd = matches!(self, Outages | SwitchOutage | RoundTrips | CatchUp | LogMemory | SlowLink);
-        !needs_etcd && !matches!(self, Partitions | Soak | LargeStore)
-    }
-
     fn take(self, binary: &Binary, args: &Args, report: &mut Report) -> Result<()> {
         match self {
-            Measurement::Start => lifecycle::first_start(binary, report),
-            Measurement::Lifecycle => lifecycle::probes_and_shutdown(binary, report),
-            Measurement::Watch => lifecycle::watch_after_restart(binary, report),
-            Measurement::Tls => tls::run(binary, args.full, report),
-            Measurement::Leases => scenarios::leases(binary, args.full, report),
-            Measurement::Reclaim => scenarios::reclaim(binary, args.full, report),
             Measurement::Lists => interference::lists(binary, args.full, report),
             Measurement::Floods => interference::floods(binary, args.full, report),
             Measurement::Stall => interference::stalled_reads(binary, report),
-            Measurement::PeerLatency => peer_latency::run(binary, args.full, report),
-            Measurement::Cluster => write_gap::member_faults(binary, report),
-            Measurement::Partitions => write_gap::partitions(binary, report),
             Measurement::Outages => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("outages.md"));
                 outages::run(binary, &args.outages, &table, report)
-            }
-            Measurement::Soak => {
-                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("soak.md"));
-                scenarios::soak(
-                    binary,
-                    &soak::Options { minutes: args.minutes.unwrap_or(120), rate: args.rate, table },
-                    report,
-                )
             }
             Measurement::SwitchOutage => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("switch-outage.md"));
@@ -171,7 +119,7 @@ impl Measurement {
             Measurement::LogMemory => catch_up::log_memory(binary, args.size_percent, report),
             Measurement::SlowLink => catch_up::slow_link(binary, args.size_percent, report),
             Measurement::LargeStore => {
-                let load = large_store::Load { minutes: args.minutes.unwrap_or(20), rate: args.rate };
+                let load = large_store::Load { minutes: args.minutes, rate: args.rate };
                 large_store::run(binary, &args.large_store, load, report)
             }
         }
@@ -184,8 +132,7 @@ fn main() -> Result<ExitCode> {
         return interference::run_listing_clients(address).map(|()| ExitCode::SUCCESS);
     }
     if args.measurements.is_empty() {
-        args.measurements
-            .extend(Measurement::value_variants().iter().copied().filter(Measurement::is_default));
+        args.measurements = vec![Measurement::Lists, Measurement::Floods, Measurement::Stall];
     }
     let binary = Binary { flags: args.server_flags.clone(), ..Binary::subject()? };
     if let Some(outcome) = outages::run_as_child(&binary, &args.outages) {

@@ -4,8 +4,4 @@
 //! compares them with a limit: the test ignores them, and `targets` holds the limits.
 
 pub mod floods;
-pub mod leases;
-pub mod reclaim;
-pub mod soak;
 pub mod stall;
-pub mod start;

@@ -22,11 +22,11 @@ use super::{check, count_and_revision, list, settle};
 use crate::compare::counters::Counters;
 
 /// The names of the measurements in reports.
-pub(in crate::compare) const RESUME: &str = "500 prefix watches resume within 300000 writes";
-pub(in crate::compare) const OLD_LIST: &str = "list of 8000 keys in pages of 100 at an old revision";
-pub(in crate::compare) const OLD_COUNT: &str = "10 counts of 8000 keys at an old revision";
-pub(in crate::compare) const REPLAY: &str = "a watch replays 250 versions of 500 KB";
-pub(in crate::compare) const QUEUE_HEAD: &str = "100 reads of the head of a queue behind 8000 deleted keys";
+const RESUME: &str = "500 prefix watches resume within 300000 writes";
+const OLD_LIST: &str = "list of 8000 keys in pages of 100 at an old revision";
+const OLD_COUNT: &str = "10 counts of 8000 keys at an old revision";
+const REPLAY: &str = "a watch replays 250 versions of 500 KB";
+const QUEUE_HEAD: &str = "100 reads of the head of a queue behind 8000 deleted keys";
 
 type Workload = fn(&Server) -> io::Result<f64>;
 

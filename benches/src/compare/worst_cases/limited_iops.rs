@@ -18,10 +18,10 @@ use crate::compare::scenario::{OVERLOADED, Options, fill};
 use crate::compare::volume::{NO_VOLUME, Volume};
 
 /// The names of the two measurements in reports.
-pub(in crate::compare) const COLD_LIST: &str = "start and first list of 160 MB, 500 IOPS";
-pub(in crate::compare) const LIMITED_PUTS: &str = "put 4 KiB at 1000/s, 500 IOPS";
+pub(super) const COLD_LIST: &str = "start and first list of 160 MB, 500 IOPS";
+pub(super) const LIMITED_PUTS: &str = "put 4 KiB at 1000/s, 500 IOPS";
 /// The name of Kontiki with `--kontiki-io-backend=epoll` in reports.
-pub(in crate::compare) const EPOLL: &str = "Kontiki, epoll";
+const EPOLL: &str = "Kontiki, epoll";
 
 const IOPS: u32 = 500;
 

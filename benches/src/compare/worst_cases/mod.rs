@@ -24,16 +24,14 @@ use super::contender::Contender;
 use super::idle::cpu_percent;
 use super::results::Results;
 use super::scenario::Options;
-
-pub(super) use history::{OLD_COUNT, OLD_LIST, QUEUE_HEAD, REPLAY, RESUME};
-pub(super) use limited_iops::{COLD_LIST, EPOLL, LIMITED_PUTS};
+use limited_iops::{COLD_LIST, LIMITED_PUTS};
 
 /// The names of this module's two measurements in reports.
-pub(super) const SMALL_DIRECTORY: &str = "directory of a store of 4 MB after 140000 single puts";
-pub(super) const IDLE_THREADS: &str = "idle member with 8 threads";
+const SMALL_DIRECTORY: &str = "directory of a store of 4 MB after 140000 single puts";
+const IDLE_THREADS: &str = "idle member with 8 threads";
 
 /// The unit of the CPU time of a whole measurement.
-pub(super) const CPU_MS: &str = "ms of CPU time";
+const CPU_MS: &str = "ms of CPU time";
 
 /// A server has finished its background work when it uses less than [`SETTLED_CPU_PERCENT`] for one interval.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
