@@ -5,7 +5,7 @@ use std::error::Error;
 use std::process::ExitCode;
 
 use clap::Parser;
-use kontiki_benches::compare::{Args, Report, Results, baseline_table, run_parts};
+use kontiki_benches::compare::{Args, Cpus, Report, Results, baseline_table, run_parts};
 use kontiki_tests::harness::scratch::{scratch_root, workspace};
 
 fn main() -> ExitCode {
@@ -19,7 +19,8 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &Args) -> Result<(), Box<dyn Error>> {
-    let (contenders, options) = (args.contenders()?, args.options());
+    let cpus = Cpus::claim()?;
+    let (contenders, options) = (args.contenders(&cpus)?, args.options());
     for (name, parts) in args.reports() {
         let mut results = Results::default();
         let outcome = run_parts(&contenders, &parts, &options, &mut results);
@@ -34,6 +35,7 @@ fn run(args: &Args) -> Result<(), Box<dyn Error>> {
                 parts: &parts,
                 contenders: &contenders,
                 options: &options,
+                cpus: &cpus,
                 results: &results,
                 error: outcome.as_ref().err().map(ToString::to_string),
             };

@@ -11,10 +11,17 @@ use kontiki_tests::harness::server::Binary;
 
 use super::Part;
 use super::contender::{BASELINE, Contender, ETCD, ETCD_36, KONTIKI, NO_FSYNC, TWO_EXECUTORS};
+use super::cpus::Cpus;
 use super::scenario::Options;
+use super::updates::{CLUSTER_UPDATES, VOLUME_UPDATES};
+
+/// The parts that `--readme` runs, and the scenarios that it selects among the updates.
+const README_PARTS: [Part; 4] = [Part::Rates, Part::Failover, Part::Updates, Part::ConsistentReads];
+const README_UPDATES: [&str; 2] = [CLUSTER_UPDATES, VOLUME_UPDATES];
 
 const AFTER_HELP: &str = "\
 Examples:
+  cargo xtask bench --readme --reference /usr/local/bin/etcd
   cargo xtask bench --quick --no-report
   cargo xtask bench --part throughput --against etcd,redis --only 'put 10x100' --exact
 
@@ -25,9 +32,14 @@ directory on the disk that you want to measure. Restarts use a cold page cache o
 #[derive(Debug, Parser)]
 #[command(name = "compare", bin_name = "cargo xtask bench", after_help = AFTER_HELP)]
 pub struct Args {
-    /// Run only this part; can be repeated (default: all parts except node-leases, tail and worst-cases)
+    /// Run only this part; can be repeated (default: all parts except node-leases, tail, stalls and
+    /// worst-cases)
     #[arg(long = "part", value_name = "PART", value_delimiter = ',')]
     parts: Vec<Part>,
+
+    /// Repeat the chart and the table of the README against etcd, in about 15 minutes
+    #[arg(long, conflicts_with_all = ["parts", "only", "label", "servers", "quick"])]
+    readme: bool,
 
     /// Run only scenarios whose name contains this text; can be repeated
     #[arg(long, value_name = "TEXT")]
@@ -57,9 +69,13 @@ pub struct Args {
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
 
-    /// etcd 3.7 binary (default: etcd in $ETCD37_DIR or in tests/borrowed/bin/etcd37)
+    /// etcd binary (default: etcd in $ETCD37_DIR or in tests/borrowed/bin/etcd37)
     #[arg(long, value_name = "PATH")]
     reference: Option<PathBuf>,
+
+    /// kube-apiserver binary, version 1.31 or later, for the consistent-reads part
+    #[arg(long, value_name = "PATH")]
+    kube_apiserver: Option<PathBuf>,
 
     /// Value of --kontiki-threads for Kontiki and the baseline (default: the server chooses)
     #[arg(long, value_name = "N", value_parser = positive::<usize>())]
@@ -77,11 +93,11 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = positive::<usize>())]
     idle_rounds: Option<usize>,
 
-    /// Duration of each scenario in seconds (default: 5, or 2 with --quick)
+    /// Duration of each scenario in seconds (default: 5, or 2 with --quick, or 4 with --readme)
     #[arg(long, value_name = "N", value_parser = positive::<u64>())]
     seconds: Option<u64>,
 
-    /// Number of keys in the store (default: 1000000, or 20000 with --quick)
+    /// Number of keys in the store (default: 1000000, or 20000 with --quick, or 100000 with --readme)
     #[arg(long, value_name = "N", value_parser = positive::<u64>())]
     keys: Option<u64>,
 
@@ -93,8 +109,8 @@ pub struct Args {
     #[arg(long, value_name = "N")]
     catch_up_mb: Option<u64>,
 
-    /// Seconds for which the node-leases part must sustain a rate, and for which the tail part is quiet
-    /// (default: 300, or 10 with --quick)
+    /// Seconds for which the node-leases part must sustain a rate, for which the tail part is quiet, and for which
+    /// the stalls part observes each server in a round (default: 300, or 10 with --quick)
     #[arg(long, value_name = "N", value_parser = positive::<u64>())]
     sustain_seconds: Option<u64>,
 
@@ -132,8 +148,12 @@ fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
 impl Args {
     /// Returns the options of the run, with defaults for those that were not given.
     pub fn options(&self) -> Options {
-        let (rounds, seconds, keys, catch_up_mb, sustain_seconds) =
-            if self.quick { (1, 2, 20_000, 20, 10) } else { (5, 5, 1_000_000, 1_000, 300) };
+        let (rounds, catch_up_mb, sustain_seconds) = if self.quick { (1, 20, 10) } else { (5, 1_000, 300) };
+        let (seconds, keys) = match self {
+            Args { quick: true, .. } => (2, 20_000),
+            Args { readme: true, .. } => (4, 100_000),
+            _ => (5, 1_000_000),
+        };
         let rounds = self.rounds.unwrap_or(rounds);
         Options {
             rounds,
@@ -144,13 +164,17 @@ impl Args {
             puts_before_kill: self.puts_before_kill,
             catch_up_mb: self.catch_up_mb.unwrap_or(catch_up_mb),
             sustain: Duration::from_secs(self.sustain_seconds.unwrap_or(sustain_seconds)),
-            only: self.only.clone(),
+            kube_apiserver: self.kube_apiserver.clone(),
+            only: if self.readme { README_UPDATES.map(str::to_owned).into() } else { self.only.clone() },
             exact: self.exact,
         }
     }
 
     /// Returns the name of each report to produce and the parts that it covers.
     pub fn reports(&self) -> Vec<(String, Vec<Part>)> {
+        if self.readme {
+            return vec![("readme".to_owned(), README_PARTS.into())];
+        }
         let mut parts = self.parts.clone();
         if parts.is_empty() {
             parts.extend(Part::value_variants().iter().filter(|part| part.runs_by_default()));
@@ -161,14 +185,14 @@ impl Args {
         }
     }
 
-    /// Returns the servers to run, starting with Kontiki. A missing optional server is skipped with a message
-    /// on standard output.
+    /// Returns the servers to run on their share of `cpus`, starting with Kontiki. A missing optional server is skipped
+    /// with a message on standard output.
     ///
     /// # Errors
     ///
-    /// Returns an error if a required binary is missing. Kontiki, the baseline, etcd 3.7 (unless it is
+    /// Returns an error if a required binary is missing. Kontiki, the baseline, etcd (unless it is
     /// excluded) and every server named in `--against` are required.
-    pub fn contenders(&self) -> Result<Vec<Contender>, Box<dyn Error>> {
+    pub fn contenders(&self, cpus: &Cpus) -> Result<Vec<Contender>, Box<dyn Error>> {
         let path = match &self.subject {
             Some(path) => path.clone(),
             None => Binary::subject()?.path,
@@ -188,13 +212,14 @@ impl Args {
                 Err(error) => println!("Skipping an optional server: {error}"),
             }
         }
+        contenders.iter_mut().for_each(|contender| contender.binary.launcher = cpus.launcher());
         Ok(contenders)
     }
 
     fn other_servers(&self) -> &[OtherServer] {
         if self.kontiki_only {
             &[]
-        } else if self.etcd_only {
+        } else if self.etcd_only || self.readme {
             &[OtherServer::Etcd]
         } else if self.against.is_empty() {
             OtherServer::value_variants()
@@ -204,7 +229,7 @@ impl Args {
     }
 
     fn contender(&self, server: OtherServer, kontiki: &Contender) -> Result<Contender, Box<dyn Error>> {
-        let remedy = "run tests/borrowed/get-etcd.sh, or set ETCD37_DIR";
+        let remedy = "name an etcd binary with --reference, or run tests/borrowed/get-etcd.sh";
         let etcd = || Contender::with_etcd_api(ETCD, &self.etcd_path(), remedy);
         Ok(match server {
             OtherServer::Etcd => etcd()?,
@@ -242,7 +267,17 @@ mod tests {
         let names: Vec<_> = parse("").reports().into_iter().map(|(name, _)| name).collect();
         assert_eq!(
             names,
-            ["throughput", "kubernetes", "updates", "idle", "restart", "cluster", "consistent-reads"]
+            [
+                "throughput",
+                "kubernetes",
+                "updates",
+                "idle",
+                "restart",
+                "cluster",
+                "rates",
+                "failover",
+                "consistent-reads"
+            ]
         );
         assert_eq!(
             parse("--part throughput,idle --label overview").reports(),
@@ -259,7 +294,12 @@ mod tests {
     #[test]
     fn threads_apply_only_to_kontiki_and_the_baseline() {
         let args = parse("--threads 3 --etcd-only --subject /bin/sh --baseline /bin/sh --reference /bin/sh");
-        let flags: Vec<_> = args.contenders().unwrap().iter().map(|it| it.binary.flags.concat()).collect();
+        let flags: Vec<_> = args
+            .contenders(&Cpus::claim().unwrap())
+            .unwrap()
+            .iter()
+            .map(|it| it.binary.flags.concat())
+            .collect();
         assert_eq!(flags, ["--kontiki-threads=3", "--kontiki-threads=3", ""]);
     }
 

@@ -1,8 +1,8 @@
 //! Draws the SVG chart of a report.
 //!
-//! The chart compares the throughput of the servers in the main workloads. If puts were measured at several
-//! constant rates, a second panel below it shows latency as a function of the rate. The background is opaque
-//! white, so the chart is readable on both light and dark pages.
+//! A report with the `rates` part gets a chart of the latency as a function of the offered rate. Any other compares the
+//! throughput of the servers in the main workloads. The background is opaque white, so a chart is readable on both light
+//! and dark pages.
 
 use std::error::Error;
 
@@ -11,6 +11,7 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::contender::{BASELINE, ETCD, ETCD_36, KONTIKI, NO_FSYNC, REDIS, TWO_EXECUTORS};
+use super::rates::{self, COMPACTING, QUIET, RATES};
 use super::results::{Metric, Results};
 use super::updates::{CLUSTER_UPDATES, UPDATES};
 
@@ -41,7 +42,10 @@ const BAR_PITCH: i32 = 20;
 const GROUP_GAP: i32 = 16;
 const BARS_LEFT: i32 = 370;
 const BAR_LENGTH_MAX: f64 = 410.0;
-const LATENCY_PANEL_HEIGHT: u32 = 480;
+const LATENCY_CHART_HEIGHT: u32 = 420;
+
+/// A server has sustained a rate if it has answered at least this fraction of it.
+const SUSTAINED_FRACTION_MIN: f64 = 0.95;
 
 const FONT: &str = "sans-serif";
 const TEXT_COLOR: RGBColor = RGBColor(31, 35, 40);
@@ -57,31 +61,33 @@ struct BarGroup<'a> {
     bars: Vec<(&'a str, f64)>,
 }
 
-/// The p99 put latency of one server, as points of the offered rate and the latency in milliseconds.
-struct Curve<'a> {
-    server: &'a str,
-    points: Vec<(f64, f64)>,
+/// The p99 latency of one server's updates at one offered rate. Latencies are in milliseconds.
+struct Point {
+    rate: f64,
+    median: f64,
+    /// The latencies of the best and of the worst round.
+    range: (f64, f64),
+    /// Whether the server has sustained the rate in every round.
+    is_sustained: bool,
 }
 
 /// Returns the chart as SVG text, or `None` if `results` contain nothing to draw.
 pub(super) fn draw(results: &Results) -> DrawResult<Option<String>> {
-    let (groups, curves) = (bar_groups(results), latency_curves(results));
+    let groups = bar_groups(results);
+    let has_rates = results.servers().iter().any(|server| !curve(results, server, QUIET).is_empty());
     let groups_height: i32 = groups.iter().map(|group| group.bars.len() as i32 * BAR_PITCH + GROUP_GAP).sum();
-    let bars_height = if groups.is_empty() { 0 } else { (TITLE_HEIGHT + groups_height) as u32 };
-    let height = bars_height + if curves.is_empty() { 0 } else { LATENCY_PANEL_HEIGHT };
-    if height == 0 {
+    if !has_rates && groups.is_empty() {
         return Ok(None);
     }
+    let height = if has_rates { LATENCY_CHART_HEIGHT } else { (TITLE_HEIGHT + groups_height) as u32 };
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, (WIDTH, height)).into_drawing_area();
         area.fill(&WHITE)?;
-        let (upper, lower) = area.split_vertically(bars_height);
-        if !groups.is_empty() {
-            draw_bars(&upper, &groups)?;
-        }
-        if !curves.is_empty() {
-            draw_curves(&lower, &curves)?;
+        if has_rates {
+            draw_latencies(&area, results)?
+        } else {
+            draw_bars(&area, &groups)?
         }
         area.present()?;
     }
@@ -98,28 +104,46 @@ fn bar_groups(results: &Results) -> Vec<BarGroup<'_>> {
     WORKLOADS.into_iter().map(group).filter(|group| group.bars.len() > 1).collect()
 }
 
-/// Returns a curve for each server, provided that puts were measured at two or more constant rates.
-fn latency_curves(results: &Results) -> Vec<Curve<'_>> {
-    let parse_rate = |name: &str| name.strip_prefix("put at ")?.strip_suffix("/s")?.parse::<f64>().ok();
-    let scenarios = results.scenarios(|metric| metric == Metric::P99);
-    let rates: Vec<_> = scenarios.into_iter().filter_map(|name| Some((name, parse_rate(name)?))).collect();
-    if rates.len() < 2 {
-        return Vec::new();
-    }
-    let curve = |server| {
-        let point = |&(name, rate): &(&str, f64)| Some((rate, results.median(server, name, Metric::P99)?));
-        Curve { server, points: rates.iter().filter_map(point).collect() }
+/// Returns the points of `server` under one condition of the `rates` part.
+fn curve(results: &Results, server: &str, condition: &str) -> Vec<Point> {
+    let point = |rate: u32| {
+        let scenario = format!("updates{}", rates::suffix(rate, condition));
+        let (answered_min, _) = results.range(server, &scenario, Metric::Rate)?;
+        Some(Point {
+            rate: rate.into(),
+            median: results.median(server, &scenario, Metric::P99)?,
+            range: results.range(server, &scenario, Metric::P99)?,
+            is_sustained: answered_min >= SUSTAINED_FRACTION_MIN * f64::from(rate),
+        })
     };
-    results.servers().into_iter().map(curve).filter(|curve| !curve.points.is_empty()).collect()
+    RATES.into_iter().filter_map(point).collect()
+}
+
+fn draw_text(
+    area: &Area<'_>,
+    text: &str,
+    position: (i32, i32),
+    size: i32,
+    color: RGBColor,
+    anchor: HPos,
+) -> DrawResult {
+    let style = (FONT, size).into_font().color(&color).pos(Pos::new(anchor, VPos::Center));
+    Ok(area.draw(&Text::new(text, position, style))?)
+}
+
+fn draw_title(area: &Area<'_>, title: &str, subtitle: &str) -> DrawResult {
+    draw_text(area, title, (MARGIN, 26), 23, TEXT_COLOR, HPos::Left)?;
+    draw_text(area, subtitle, (MARGIN, 50), 16, MUTED_COLOR, HPos::Left)
 }
 
 fn draw_bars(area: &Area<'_>, groups: &[BarGroup<'_>]) -> DrawResult {
-    let text = |text: &str, position, size, color: RGBColor, anchor| {
-        let style = (FONT, size).into_font().color(&color).pos(Pos::new(anchor, VPos::Center));
-        area.draw(&Text::new(text, position, style))
-    };
-    text("Throughput in operations per second", (MARGIN, 26), 23, TEXT_COLOR, HPos::Left)?;
-    text("Longer is better. Each workload has its own scale.", (MARGIN, 50), 16, MUTED_COLOR, HPos::Left)?;
+    let text =
+        |text: &str, position, size, color, anchor| draw_text(area, text, position, size, color, anchor);
+    draw_title(
+        area,
+        "Throughput in operations per second",
+        "Longer is better. Each workload has its own scale.",
+    )?;
     let mut y = TITLE_HEIGHT;
     for BarGroup { label, bars } in groups {
         let rule_y = y - GROUP_GAP / 2 - 1;
@@ -141,45 +165,57 @@ fn draw_bars(area: &Area<'_>, groups: &[BarGroup<'_>]) -> DrawResult {
     Ok(())
 }
 
-fn draw_curves(area: &Area<'_>, curves: &[Curve<'_>]) -> DrawResult {
-    let bounds = |coordinate: fn(&(f64, f64)) -> f64| {
-        let values = curves.iter().flat_map(|curve| &curve.points).map(coordinate);
-        values.fold((f64::MAX, 0.0), |(min, max): (f64, f64), value| (min.min(value), max.max(value)))
-    };
-    let ((rate_min, rate_max), (ms_min, ms_max)) = (bounds(|point| point.0), bounds(|point| point.1));
-    let title =
-        "p99 put latency at a constant rate. A line ends at the highest rate that its server sustains.";
-    let mut chart = ChartBuilder::on(area)
-        .caption(title, (FONT, 18))
-        .margin(MARGIN)
-        .x_label_area_size(44)
-        .y_label_area_size(64)
-        .build_cartesian_2d(
-            (rate_min * 0.9..rate_max * 1.1).log_scale(),
-            (ms_min * 0.7..ms_max * 1.4).log_scale(),
-        )?;
-    chart
-        .configure_mesh()
-        .x_desc("Offered puts per second")
-        .y_desc("p99 latency in ms")
-        .label_style((FONT, 15))
-        .light_line_style(WHITE)
-        .draw()?;
-    for Curve { server, points } in curves {
-        let color = color(server);
+/// Draws one panel for each condition. Both have the same logarithmic axes.
+fn draw_latencies(area: &Area<'_>, results: &Results) -> DrawResult {
+    let subtitle = "Points are medians, and lines span all rounds. A hollow point is a rate that some round did not sustain.";
+    draw_title(area, "p99 latency of updates on three members", subtitle)?;
+    let panels = [(QUIET, "Quiet"), (COMPACTING, "With a compaction at the start of each measurement")];
+    let curves = |condition| results.servers().into_iter().map(move |it| (it, curve(results, it, condition)));
+    let points = panels.iter().flat_map(|(condition, _)| curves(condition)).flat_map(|(_, points)| points);
+    let (ms_min, ms_max) =
+        points.fold((1.0, 10.0), |(min, max), it| (it.range.0.min(min), it.range.1.max(max)));
+    let rates = f64::from(RATES[0]) * 0.8..f64::from(RATES[RATES.len() - 1]) * 1.25;
+    let (_, below_title) = area.split_vertically(TITLE_HEIGHT - MARGIN);
+    for (panel, (condition, caption)) in below_title.split_evenly((1, 2)).iter().zip(panels) {
+        let mut chart = ChartBuilder::on(panel)
+            .caption(caption, (FONT, 18))
+            .margin(MARGIN / 2)
+            .x_label_area_size(44)
+            .y_label_area_size(64)
+            .build_cartesian_2d(
+                rates.clone().log_scale().with_key_points(RATES.map(f64::from).into()),
+                (ms_min * 0.8..ms_max * 1.5).log_scale(),
+            )?;
         chart
-            .draw_series(LineSeries::new(points.clone(), color.stroke_width(2)))?
-            .label(*server)
-            .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], color.stroke_width(2)));
-        chart.draw_series(points.iter().map(|point| Circle::new(*point, 3, color.filled())))?;
+            .configure_mesh()
+            .x_desc("Offered updates per second, with as many gets")
+            .y_desc("Milliseconds")
+            .x_label_formatter(&|rate| format_rate(*rate))
+            .y_label_formatter(&|ms| ms.to_string())
+            .label_style((FONT, 15))
+            .light_line_style(TRANSPARENT)
+            .bold_line_style(RULE_COLOR)
+            .draw()?;
+        for (server, points) in curves(condition) {
+            let color = color(server);
+            let line = color.stroke_width(2);
+            chart
+                .draw_series(LineSeries::new(points.iter().map(|point| (point.rate, point.median)), line))?
+                .label(server)
+                .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], line));
+            for Point { rate, median, range: (min, max), is_sustained } in points {
+                let fill = if is_sustained { color } else { WHITE };
+                chart.draw_series([PathElement::new([(rate, min), (rate, max)], color)])?;
+                chart
+                    .draw_series([fill.filled(), line].map(|style| Circle::new((rate, median), 4, style)))?;
+            }
+        }
+        chart
+            .configure_series_labels()
+            .position(SeriesLabelPosition::UpperLeft)
+            .label_font((FONT, 16))
+            .draw()?;
     }
-    chart
-        .configure_series_labels()
-        .position(SeriesLabelPosition::UpperLeft)
-        .label_font((FONT, 15))
-        .border_style(BLACK)
-        .background_style(WHITE)
-        .draw()?;
     Ok(())
 }
 
@@ -239,8 +275,9 @@ mod tests {
         };
         let svg = add("put 10x100");
         assert!(svg.contains("2,345") && svg.contains(KONTIKI) && !svg.contains("Linearizable get"));
-        assert!(!add("put at 1000/s").contains("p99 latency"));
-        let svg = add("put at 2000/s");
-        assert!(svg.contains("p99 latency") && svg.contains("polyline"));
+        let svg = add("updates at 2000/s, quiet");
+        assert!(svg.contains("p99 latency") && !svg.contains("2,345"));
+        let is_sustained = |server| curve(&results, server, QUIET)[0].is_sustained;
+        assert!(is_sustained(KONTIKI) && !is_sustained(ETCD));
     }
 }

@@ -4,6 +4,7 @@
 //! finally measure how long it takes to catch up. CPU time is the sum over all members.
 
 use std::error::Error;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -170,15 +171,15 @@ pub(super) fn start(contender: &Contender, scratch: &Scratch, members: usize) ->
     Cluster::start(&binary, Network::Loopback, scratch.path(), members)
 }
 
-/// Starts a cluster whose members and clients use mutual TLS, and also returns the client port of its leader.
+/// Starts a cluster in `dir` whose members and clients use mutual TLS, and also returns the client port of its leader.
 pub(super) fn start_with_tls(
     contender: &Contender,
-    scratch: &Scratch,
+    dir: &Path,
     members: usize,
 ) -> Result<(Cluster, Target), Box<dyn Error>> {
     let binary = contender.binary.clone().with_flags(&ETCD_FLAGS);
-    let cluster = Cluster::start_with_tls(&binary, Network::Loopback, scratch.path(), members)?;
-    let read = |name| fs::read(scratch.path().join(name));
+    let cluster = Cluster::start_with_tls(&binary, Network::Loopback, dir, members)?;
+    let read = |name| fs::read(dir.join(name));
     let identity = (read("client.crt")?, read("client.key")?);
     let leader = Target::from(cluster.clients()[cluster.wait_leader()?]);
     Ok((cluster, leader.with_tls("localhost", &read("ca.crt")?, Some(identity))?))

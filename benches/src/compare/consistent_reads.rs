@@ -1,19 +1,22 @@
-//! The `consistent-reads` part: how long kube-apiserver's cache takes to catch up for a consistent read.
+//! The `consistent-reads` part: the latency of a consistent list through a real kube-apiserver.
 //!
-//! The client imitates the API server. It reads the current revision, and waits until its watch has reached it. The
-//! last write was to another resource, so only a progress notification gets it there, and it requests at most one in
-//! [`REQUEST_INTERVAL`]. A real API server adds 2 to 3 ms of its own to each read.
+//! The API server answers such a list from its cache, once its watch has reached the store's current revision. The last
+//! write was to another resource, so only a progress notification gets it there, and the API server requests at most one
+//! in 100 ms. Lists in a burst therefore wait for each other's notifications, and lists that are further apart do not.
 
 use std::error::Error;
+use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
 
+use kontiki_tests::harness::certificates::{self, CertificateAuthority};
 use kontiki_tests::harness::client::{Client, expect_ok};
-use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::requests::get;
-use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::wait::HANG_TIMEOUT;
-use kontiki_tests::harness::watch::{Watch, watch_range};
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
+use kontiki_tests::harness::secure::HttpsConn;
+use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::wait::wait_until;
 use load::Latencies;
 
 use super::cluster;
@@ -21,60 +24,86 @@ use super::contender::Contender;
 use super::results::{Results, Sample};
 use super::scenario::Options;
 
-/// The names of the two scenarios in reports.
-const ONE_ENDPOINT: &str = "consistent read, one endpoint";
-const THREE_ENDPOINTS: &str = "consistent read, three endpoints";
+/// The name of each scenario in reports, and the pause before each of its lists.
+const SCENARIOS: [(&str, Duration); 2] = [
+    ("kube-apiserver: consistent lists in a burst", Duration::ZERO),
+    ("kube-apiserver: consistent lists 200 ms apart", Duration::from_millis(200)),
+];
 
-/// The API server's shortest interval between two progress requests.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Starts three members, and runs one round of both scenarios.
+/// Starts three members and an API server that uses all of them, and runs one round of both scenarios.
 pub(super) fn run_consistent_reads(
     contender: &Contender,
     options: &Options,
     _round: usize,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
+    let Some(program) = &options.kube_apiserver else {
+        results.add_outcome("consistent lists", Err("the option --kube-apiserver is missing"));
+        return Ok(());
+    };
     let scratch = Scratch::new(&contender.binary.name)?;
     let cluster = cluster::start(contender, &scratch, 3)?;
-    for (name, count) in [(ONE_ENDPOINT, 1), (THREE_ENDPOINTS, 3)] {
-        let latencies = read_for(&cluster.clients()[..count], options.duration)?;
-        let rate = latencies.len() as f64 / options.duration.as_secs_f64();
+    let (_process, mut api) = start_api_server(program, &cluster.clients(), scratch.path())?;
+    let mut writer = Client::open(cluster.clients()[0])?;
+    for (name, pause) in SCENARIOS {
+        let (mut latencies, duration) = (Latencies::default(), options.duration / SCENARIOS.len() as u32);
+        let end = Instant::now() + duration;
+        while Instant::now() < end {
+            thread::sleep(pause);
+            let written = expect_ok(writer.put(b"/other", b""))?.header.unwrap_or_default().revision;
+            let started = Instant::now();
+            let (_, list) = api.get(CONFIG_MAPS)?;
+            latencies.add(started.elapsed());
+            if resource_version(&list).is_none_or(|version| version < written) {
+                return Err(format!("a list does not reflect revision {written}: {list}").into());
+            }
+        }
+        let rate = latencies.len() as f64 / duration.as_secs_f64();
         results.add(name, Sample { rate, ..Sample::default() }.with_latencies(&latencies));
     }
     Ok(())
 }
 
-/// Reads back to back, each time after a write. The calls rotate over the `endpoints`, and the watch stays on the first.
-fn read_for(endpoints: &[SocketAddr], duration: Duration) -> Result<Latencies, Box<dyn Error>> {
-    let mut clients =
-        endpoints.iter().map(|address| Client::open(*address)).collect::<Result<Vec<_>, _>>()?;
-    let mut watch = Watch::open(endpoints[0])?;
-    let keys = watch_range("/registry/configmaps/", "/registry/configmaps0");
-    watch.create(pb::WatchCreateRequest { progress_notify: true, prev_kv: true, ..keys })?;
-    let revision_of = |header: Option<pb::ResponseHeader>| header.unwrap_or_default().revision;
-    let mut cached = revision_of(watch.recv(HANG_TIMEOUT)?.ok_or("the watch was not created")?.header);
-    let request = pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-    let request = pb::WatchRequest { request_union: Some(request) };
-
-    let (mut latencies, mut next_request, end) =
-        (Latencies::default(), Instant::now(), Instant::now() + duration);
-    for turn in (0..clients.len()).cycle().take_while(|_| Instant::now() < end) {
-        expect_ok(clients[turn].put(b"/registry/leases/other", b""))?;
-        let (started, reader) = (Instant::now(), (turn + 1) % clients.len());
-        let current = revision_of(expect_ok(clients[reader].range(&get("/registry/configmaps")))?.header);
-        while cached < current {
-            if Instant::now() >= next_request {
-                watch.send(&request)?;
-                next_request = Instant::now() + REQUEST_INTERVAL;
-            }
-            let wait = next_request.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-            cached = watch.recv(wait)?.map_or(cached, |response| revision_of(response.header));
-            if started.elapsed() > HANG_TIMEOUT {
-                return Err(format!("the watch stays at revision {cached} of {current}").into());
-            }
-        }
-        latencies.add(started.elapsed());
+/// Starts kube-apiserver with its files in `dir`, and returns it with a connection once it is ready.
+fn start_api_server(
+    program: &Path,
+    members: &[SocketAddr],
+    dir: &Path,
+) -> Result<(Process, HttpsConn), Box<dyn Error>> {
+    let authority = CertificateAuthority::new("kubernetes");
+    let identity = authority.issue("admin", &["localhost"]);
+    let (files, ca, [port]) = (identity.write(dir, "api")?, dir.join("api-ca.crt"), free_ports()?);
+    fs::write(&ca, authority.pem())?;
+    let (certificate, key) = (files.certificate.display(), files.key.display());
+    let urls: Vec<_> = members.iter().map(|member| format!("http://{member}")).collect();
+    let binary = Binary::at("kube-apiserver", program, "check the path given to --kube-apiserver")?;
+    let mut process = binary.spawn([
+        format!("--etcd-servers={}", urls.join(",")),
+        format!("--secure-port={port}"),
+        format!("--client-ca-file={}", ca.display()),
+        format!("--tls-cert-file={certificate}"),
+        format!("--tls-private-key-file={key}"),
+        format!("--service-account-key-file={certificate}"),
+        format!("--service-account-signing-key-file={key}"),
+        "--service-account-issuer=benchmark".to_owned(),
+        "--service-cluster-ip-range=10.0.0.0/24".to_owned(),
+        "--bind-address=127.0.0.1".to_owned(),
+        "--advertise-address=127.0.0.1".to_owned(),
+        "--endpoint-reconciler-type=none".to_owned(),
+    ])?;
+    let config = certificates::client(&authority, Some(&identity), &["http/1.1"]);
+    let connect = || HttpsConn::open(([127, 0, 0, 1], port).into(), &config);
+    let is_ready = || matches!(connect().and_then(|mut api| api.get("/readyz")), Ok((200, _)));
+    if wait_until(START_TIMEOUT, || !process.is_running() || is_ready()).is_none() || !process.is_running() {
+        return Err(format!("kube-apiserver has not become ready: {:?}", process.lines().last()).into());
     }
-    Ok(latencies)
+    Ok((process, connect()?))
+}
+
+/// Returns the resource version of a list in JSON, which precedes those of its items.
+fn resource_version(list: &str) -> Option<i64> {
+    list.split_once(r#""resourceVersion":""#)?.1.split('"').next()?.parse().ok()
 }

@@ -25,10 +25,10 @@ use super::zookeeper::{self, Jute};
 pub const KONTIKI: &str = "Kontiki";
 /// The name in reports of the second Kontiki binary that `--baseline` adds.
 pub const BASELINE: &str = "Kontiki baseline";
-/// The name of etcd 3.7, the main reference, in reports.
-pub const ETCD: &str = "etcd 3.7";
-/// The name of etcd 3.7 with `--unsafe-no-fsync`, which acknowledges writes before they are durable.
-pub const NO_FSYNC: &str = "etcd 3.7, no fsync";
+/// The name in reports of the main reference, which is etcd 3.7 unless `--reference` names another release.
+pub const ETCD: &str = "etcd";
+/// The name of that etcd with `--unsafe-no-fsync`, which acknowledges writes before they are durable.
+pub const NO_FSYNC: &str = "etcd, no fsync";
 /// The name of Redis in reports.
 pub(super) const REDIS: &str = "Redis";
 /// The name of ZooKeeper in reports.

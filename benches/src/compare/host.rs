@@ -11,7 +11,7 @@ pub(super) fn describe(data: &Path) -> Vec<(&'static str, String)> {
     vec![
         ("Host", name()),
         ("Kernel", read("/proc/sys/kernel/osrelease")),
-        ("CPU", format!("{} x {}", cpus(), field(&read("/proc/cpuinfo"), "model name"))),
+        ("CPU", field(&read("/proc/cpuinfo"), "model name")),
         ("Memory", field(&read("/proc/meminfo"), "MemTotal")),
         ("File system", format!("{kind} on {device}")),
         ("Disks", disks()),
@@ -40,10 +40,6 @@ pub(super) fn version(program: &Path) -> String {
 pub(super) fn date() -> String {
     let output = Command::new("date").arg("+%F").output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
-}
-
-fn cpus() -> usize {
-    std::thread::available_parallelism().map_or(0, usize::from)
 }
 
 fn field(text: &str, name: &str) -> String {

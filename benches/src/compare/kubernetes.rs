@@ -36,7 +36,7 @@ pub(super) fn run_kubernetes(
     }
     let closed_loop = LoadMode::ClosedLoop { streams: CLIENTS_PER_CONNECTION };
     run_phase(SATURATION, closed_loop, contenders, options, results)?;
-    if let Some(rate) = results.max(ETCD, &scenario(SATURATION, ALL), Metric::Rate) {
+    if let Some((_, rate)) = results.range(ETCD, &scenario(SATURATION, ALL), Metric::Rate) {
         run_phase(EQUAL_LOAD, LoadMode::OpenLoop { rate }, contenders, options, results)?;
     }
     print!("\n{}\n", table(results));

@@ -10,8 +10,9 @@
 //!
 //! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
 //! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
-//! of the other stores. `counters` and `host` read from the kernel, and `volume` imitates a cloud volume.
-//! `report` writes the files, with the help of `baseline` and `chart`. `args` defines the command line.
+//! of the other stores. `counters` and `host` read from the kernel, `cpus` divides the CPUs, and `volume` imitates a
+//! cloud volume. `report` writes the files, with the help of `baseline` and `chart`.
+//! `args` defines the command line.
 
 mod args;
 mod baseline;
@@ -21,17 +22,22 @@ mod cluster;
 mod consistent_reads;
 mod contender;
 mod counters;
+mod cpus;
 mod etcd_benchmark;
+mod failover;
+mod fixed_load;
 mod host;
 mod idle;
 mod kubernetes;
 mod node_leases;
 mod pipeline;
+mod rates;
 mod redis;
 mod report;
 mod restart;
 mod results;
 mod scenario;
+mod stalls;
 mod tail;
 mod updates;
 mod volume;
@@ -45,6 +51,7 @@ use clap::ValueEnum;
 pub use args::Args;
 pub use baseline::baseline_table;
 pub use contender::{BASELINE, Contender, ETCD, KONTIKI, NO_FSYNC, NotInstalled, Protocol, RunningServer};
+pub use cpus::Cpus;
 pub use report::Report;
 pub use results::{Cost, Metric, Results, Sample};
 pub use scenario::{Options, SCENARIOS, Scenario};
@@ -56,7 +63,7 @@ pub enum Part {
     Throughput,
     /// Latency of each kind of request in the Kubernetes mix, at saturation and at etcd's best rate.
     Kubernetes,
-    /// Compare-and-swap of 4 KiB values on one and three members, with compactions.
+    /// Compare-and-swap of 4 KiB values on one member, on three, and on a limited volume, with compactions.
     Updates,
     /// CPU time and memory of a server that receives no requests.
     Idle,
@@ -64,11 +71,17 @@ pub enum Part {
     Restart,
     /// Three members on this host, including the loss and the return of a follower.
     Cluster,
+    /// Latency of three members from a light load to overload, with and without compactions.
+    Rates,
+    /// The pause in writes after the leader is killed or frozen.
+    Failover,
     /// The highest sustained rate of Kubernetes node heartbeats over mutual TLS (runs only if named).
     NodeLeases,
     /// Latency of three members at a moderate rate, during each kind of maintenance (runs only if named).
     Tail,
-    /// Latency of the consistent reads that kube-apiserver answers from its cache.
+    /// Slow syncs of a plain writer, alone and beside each server (runs only if named).
+    Stalls,
+    /// Latency of the consistent lists that kube-apiserver answers from its cache (requires --kube-apiserver).
     ConsistentReads,
     /// Cold starts, old revisions, resuming watches, small members and limited IOPS (runs only if named).
     WorstCases,
@@ -82,7 +95,7 @@ impl Part {
 
     /// Returns whether this part runs if the command line names no part.
     fn runs_by_default(self) -> bool {
-        !matches!(self, Part::NodeLeases | Part::Tail | Part::WorstCases)
+        !matches!(self, Part::NodeLeases | Part::Tail | Part::Stalls | Part::WorstCases)
     }
 
     /// Returns whether `contender` takes part.
@@ -112,6 +125,8 @@ pub fn run_parts(
             Part::Throughput => (options.rounds, scenario::run_scenarios),
             Part::Updates => (options.rounds, updates::run_updates),
             Part::Cluster => (options.rounds, cluster::run_cluster),
+            Part::Rates => (options.rounds, rates::run_rates),
+            Part::Failover => (options.rounds, failover::run_failover),
             Part::Tail => (options.rounds, tail::run_tail),
             Part::ConsistentReads => (options.rounds, consistent_reads::run_consistent_reads),
             Part::Idle => (options.idle_rounds, |contender, options, _, results| {
@@ -128,6 +143,10 @@ pub fn run_parts(
             }
             Part::NodeLeases => {
                 node_leases::run_node_leases(&included, options, results)?;
+                continue;
+            }
+            Part::Stalls => {
+                stalls::run_stalls(&included, options, results)?;
                 continue;
             }
             Part::WorstCases => {

@@ -49,7 +49,7 @@ pub(super) fn run_node_leases(
         for contender in contenders.iter().filter(|_| options.is_selected(name)) {
             results.begin_round(1, &contender.binary.name);
             let scratch = Scratch::new(&contender.binary.name)?;
-            let (mut cluster, leader) = cluster::start_with_tls(contender, &scratch, members)?;
+            let (mut cluster, leader) = cluster::start_with_tls(contender, scratch.path(), members)?;
             run_scenario(name, &mut cluster, &leader, options, results)?;
         }
     }

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use super::baseline::baseline_table;
 use super::contender::{Contender, ETCD_FLAGS, Protocol};
+use super::cpus::Cpus;
 use super::results::{Metric, Results};
 use super::scenario::Options;
 use super::{Part, chart, host, node_leases};
@@ -21,7 +22,7 @@ Each ratio is Kontiki's median divided by the baseline's. Higher is better for o
 all other metrics. The last column shows how much the ratio varied between rounds.";
 
 /// The flags whose values are paths on this machine, which a report does not show.
-const PATH_FLAGS: [&str; 3] = ["--subject", "--baseline", "--reference"];
+const PATH_FLAGS: [&str; 4] = ["--subject", "--baseline", "--reference", "--kube-apiserver"];
 
 /// The contents of one report.
 #[derive(Debug)]
@@ -34,6 +35,8 @@ pub struct Report<'a> {
     pub contenders: &'a [Contender],
     /// The options of the run.
     pub options: &'a Options,
+    /// The CPUs of the run.
+    pub cpus: &'a Cpus,
     /// The measurements.
     pub results: &'a Results,
     /// The error that ended the run early, if any.
@@ -94,6 +97,7 @@ impl Report<'_> {
         for (label, value) in host::describe(data) {
             text += &format!("- {label}: {value}\n");
         }
+        text += &format!("- CPUs: {}\n", self.cpus);
         let servers = self.results.servers();
         for Contender { binary, protocol, .. } in self.contenders {
             if !servers.contains(&binary.name.as_str()) {
@@ -107,32 +111,31 @@ impl Report<'_> {
             let flags: String = binary.flags.iter().map(|flag| format!(", with `{flag}`")).collect();
             text += &format!("- {}: {version}{flags}\n", binary.name);
         }
+        if let Some(program) = &self.options.kube_apiserver {
+            text += &format!("- kube-apiserver: {}\n", host::version(program));
+        }
         text += &format!("- Flags for Kontiki and etcd: `{}`\n", ETCD_FLAGS.join(" "));
         text += &format!("- Command: `{}`\n", command_line(std::env::args().skip(1)));
 
         let Options { rounds, idle_rounds, duration, keys, value_len, .. } = *self.options;
-        let has_own_data = |part: &Part| {
-            matches!(
-                part,
-                Part::Kubernetes
-                    | Part::Updates
-                    | Part::NodeLeases
-                    | Part::Tail
-                    | Part::ConsistentReads
-                    | Part::WorstCases
-            )
-        };
-        if !self.parts.iter().all(has_own_data) {
+        let has_any = |parts: &[Part]| self.parts.iter().any(|part| parts.contains(part));
+        if has_any(&[Part::Throughput, Part::Idle, Part::Restart, Part::Cluster]) {
             text += &format!("- Data: {keys} random keys of 16 bytes, with values of {value_len} bytes\n");
         }
-        if self.parts != [Part::NodeLeases] {
+        if self.parts == [Part::Stalls] {
+            text +=
+                &format!("- Rounds: {rounds}, with {} s for each server\n", self.options.sustain.as_secs());
+        } else if self.parts != [Part::NodeLeases] {
             text += &format!("- Rounds: {rounds}, with {} s per scenario\n", duration.as_secs_f64());
         }
         if self.parts.contains(&Part::Idle) && idle_rounds != rounds {
             text += &format!("- Rounds of the idle measurements: {idle_rounds}\n");
         }
-        if self.parts.contains(&Part::Tail) {
-            text += &format!("- Tail latency: {keys} objects of {} bytes\n", node_leases::LEASE_LEN);
+        if has_any(&[Part::Rates, Part::Stalls, Part::Tail]) {
+            text += &format!(
+                "- Data under the fixed rates: {keys} objects of {} bytes\n",
+                node_leases::LEASE_LEN
+            );
         }
         if self.parts.contains(&Part::NodeLeases) {
             let seconds = self.options.sustain.as_secs_f64();

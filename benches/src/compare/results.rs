@@ -84,7 +84,7 @@ impl Metric {
     /// Formats `value` with a number of decimals that suits this metric.
     pub fn format(self, value: f64) -> String {
         let decimals = match self {
-            Metric::Rate | Metric::Written | Metric::Single("nodes") => 0,
+            Metric::Rate | Metric::Written | Metric::Single("nodes" | "count") => 0,
             Metric::P50 | Metric::P99 | Metric::P999 => 3,
             Metric::Cpu => 2,
             Metric::Single(_) if value.abs() < 1.0 => 2,
@@ -217,9 +217,10 @@ impl Results {
         median(self.values(server, scenario, metric))
     }
 
-    /// Returns the maximum over the rounds, or `None` if nothing was recorded.
-    pub(super) fn max(&self, server: &str, scenario: &str, metric: Metric) -> Option<f64> {
-        self.values(server, scenario, metric).into_iter().reduce(f64::max)
+    /// Returns the minimum and the maximum over the rounds, or `None` if nothing was recorded.
+    pub(super) fn range(&self, server: &str, scenario: &str, metric: Metric) -> Option<(f64, f64)> {
+        let values = self.values(server, scenario, metric).into_iter();
+        values.clone().reduce(f64::min).zip(values.reduce(f64::max))
     }
 
     /// Formats the minimum and the maximum over the rounds. Returns `None` if there are fewer than two

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fs;
 use std::io;
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -146,8 +147,11 @@ pub struct Options {
     pub puts_before_kill: u64,
     /// The megabytes that the `cluster` part writes while a follower is down.
     pub catch_up_mb: u64,
-    /// How long a server must sustain its rate in the `node-leases` part.
+    /// How long a server must sustain its rate in the `node-leases` part, and the duration of a long phase in the parts
+    /// `tail` and `stalls`.
     pub sustain: Duration,
+    /// The program for the `consistent-reads` part.
+    pub kube_apiserver: Option<PathBuf>,
     /// If not empty, a scenario runs only if its name contains one of these texts.
     pub only: Vec<String>,
     /// Whether the texts in `only` must equal the whole name of a scenario.

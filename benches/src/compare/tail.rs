@@ -1,8 +1,7 @@
 //! The `tail` part: the latency of three members at a moderate, fixed rate, during each kind of maintenance.
 //!
-//! One member receives updates by compare-and-swap and linearizable gets, and serves a watch of the updates. Latency
-//! counts from the time at which a request was due. The clients of this load have real-time priority if that is
-//! allowed, and those of the maintenance have the lowest, because in production they would run on other hosts.
+//! The load is that of [`FixedLoad`]. The clients of the maintenance have the lowest priority, because in production they
+//! would run on other hosts.
 //!
 //! A low latency is worth little if the maintenance never ends. Two further setups therefore measure only how long it
 //! takes, on an idle cluster and on a saturated one.
@@ -10,53 +9,46 @@
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::harness::bulk;
-use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::remote_clients::{use_idle_priority, with_realtime_priority};
-use kontiki_tests::harness::requests::{op, put, range};
+use kontiki_tests::harness::remote_clients::use_idle_priority;
+use kontiki_tests::harness::requests::range;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::wire::{Conn, Request};
-use load::{LoadMode, Method, Plan, Target, Workload, key_bytes, random_value, run_with_callback};
+use load::Target;
 use prost::Message;
 
-use crate::streams::{Pace, UpdatePlan, Updates};
+use crate::streams::Pace;
 
 use super::cluster;
 use super::contender::Contender;
-use super::node_leases::LEASE_LEN;
-use super::results::{Results, Sample};
-use super::scenario::{OVERLOADED, Options, UNLIMITED, measure_usage};
+use super::fixed_load::{
+    FixedLoad, MAINTENANCE_TIMEOUT, PREFIX, compact_and_defragment, compact_and_wait, write_other_objects,
+};
+use super::results::Results;
+use super::scenario::{Options, UNLIMITED, measure_usage};
 
 /// Updates per second, and gets per second.
 const RATE: f64 = 500.0;
-const PREFIX: &str = "/registry/leases/";
 const PREFIX_END: &str = "/registry/leases0";
-/// The most objects that are updated. Their keys are spread evenly among the others, which are written in bulk.
-const UPDATED_OBJECTS_MAX: u64 = 50_000;
 /// The pause after the store has been filled, in which the members finish the work that they do when idle.
 const SETTLE_TIME: Duration = Duration::from_secs(8);
 const COMPACTIONS: u32 = 3;
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(6);
 const PAGE_KEYS: i64 = 10_000;
-/// The timeout for the Snapshot, Compact and Defragment calls.
-const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(600);
-/// A phase is left out if the hypervisor has taken more than this fraction of the CPU time.
-const STEAL_MAX: f64 = 0.1;
 
-/// The names of the phases' updates in reports, for a client of the leader with the default settings.
-const QUIET: &str = "updates, quiet";
-const COMPACTING: &str = "updates, a compaction every 6 s";
-const SAVING: &str = "updates, snapshot save";
-const LISTING: &str = "updates, paginated list";
-const DEFRAGMENTING: &str = "updates, compaction and defragmentation";
-const REPLACING: &str = "updates, replacing a member";
+/// The names of the phases in reports.
+const QUIET: &str = "quiet";
+const COMPACTING: &str = "a compaction every 6 s";
+const SAVING: &str = "snapshot save";
+const LISTING: &str = "paginated list";
+const DEFRAGMENTING: &str = "compaction and defragmentation";
+const REPLACING: &str = "replacing a member";
 
 /// The ways in which the cluster is set up and called.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -96,24 +88,11 @@ pub(super) fn run_tail(
     for (setup, _, suffix) in SETUPS.into_iter().filter(|(_, name, _)| options.is_selected(name)) {
         let scratch = Scratch::new(&contender.binary.name)?;
         let (cluster, target) = start(contender, &scratch, setup)?;
-        let objects = options.keys.min(UPDATED_OBJECTS_MAX);
-        write_other_objects(target.address, options)?;
-        let plan = UpdatePlan {
-            prefix: PREFIX,
-            objects: u32::try_from(objects)?,
-            value_len: LEASE_LEN,
-            connections: 1,
-            streams: 1_000,
-            // The watch expects only the updates of the load.
-            watch: !setup.measures_only_duration(),
-            compaction_interval: None,
-        };
-        let updates = Updates::open(&target, &plan)?;
-        // etcd keeps working on a compaction for many seconds, which must not count as quiet.
-        compact_and_defragment(target.address, revision(target.address)?)?;
-        rustix::fs::sync();
+        let address = target.address;
+        // The watch expects only the updates of the load.
+        let load = FixedLoad::open(target, options.keys, !setup.measures_only_duration())?;
         thread::sleep(SETTLE_TIME);
-        match (Phases { cluster, target, updates, options, setup, suffix, results }).run() {
+        match (Phases { cluster, address, load, options, setup, suffix, results }).run() {
             // A failure of another store is recorded in the report and does not abort the remaining rounds.
             Err(error) if !contender.is_kontiki() => {
                 results.add_outcome("the remaining phases", Err(&error.to_string()))
@@ -121,14 +100,6 @@ pub(super) fn run_tail(
             outcome => outcome?,
         }
     }
-    Ok(())
-}
-
-/// Writes all objects that the load does not update.
-fn write_other_objects(address: SocketAddr, options: &Options) -> Result<(), Box<dyn Error>> {
-    let key = |number| [PREFIX.as_bytes(), &key_bytes(number)].concat();
-    let others = (UPDATED_OBJECTS_MAX..options.keys).map(|n| op(put(key(n), random_value(n, LEASE_LEN))));
-    bulk::apply(address, others)?;
     Ok(())
 }
 
@@ -143,7 +114,7 @@ fn start(
             contender.binary =
                 contender.binary.with_flags(&["--kontiki-io-backend=epoll", "--kontiki-threads=3"]);
         }
-        return cluster::start_with_tls(&contender, scratch, 3);
+        return cluster::start_with_tls(&contender, scratch.path(), 3);
     }
     let cluster = cluster::start(contender, scratch, 3)?;
     let target =
@@ -154,8 +125,8 @@ fn start(
 /// A filled cluster, and the load that runs beside each phase.
 struct Phases<'a> {
     cluster: Cluster,
-    target: Target,
-    updates: Updates,
+    address: SocketAddr,
+    load: FixedLoad,
     options: &'a Options,
     setup: Setup,
     suffix: &'a str,
@@ -164,24 +135,23 @@ struct Phases<'a> {
 
 impl Phases<'_> {
     fn run(mut self) -> Result<(), Box<dyn Error>> {
-        let (address, &Options { sustain, duration, .. }) = (self.target.address, self.options);
+        let (address, &Options { sustain, duration, .. }) = (self.address, self.options);
         if self.setup.measures_only_duration() {
             self.measure(SAVING, |_| download_snapshot(address))?;
             // The compaction must have something to free.
-            write_other_objects(address, self.options)?;
+            write_other_objects(address, self.options.keys)?;
         } else {
             self.measure(QUIET, |_| {
                 thread::sleep(sustain);
                 Ok(())
             })?;
             self.measure(COMPACTING, |_| {
-                (0..COMPACTIONS)
-                    .try_for_each(|_| compact(address).map(|()| thread::sleep(COMPACTION_INTERVAL)))
+                (0..COMPACTIONS).try_for_each(|_| compact_and_wait(address, COMPACTION_INTERVAL))
             })?;
             self.measure(SAVING, |_| remotely(|| download_snapshot(address)))?;
             self.measure(LISTING, |_| remotely(|| list_for(address, duration)))?;
         }
-        self.measure(DEFRAGMENTING, |_| compact_and_defragment(address, revision(address)?))?;
+        self.measure(DEFRAGMENTING, |_| compact_and_defragment(address))?;
 
         let (leader, clients) = (self.cluster.wait_leader()?, self.cluster.clients());
         let bystander = (0..3).find(|index| *index != leader && clients[*index] != address);
@@ -208,10 +178,10 @@ impl Phases<'_> {
         name: &str,
         task: impl FnOnce(&mut Cluster) -> io::Result<()>,
     ) -> Result<(), Box<dyn Error>> {
-        let Phases { cluster, updates, setup, suffix, results, .. } = self;
-        let (name, processes) = (format!("{name}{suffix}"), cluster::processes(cluster));
+        let Phases { cluster, load, setup, suffix, results, .. } = self;
+        let (name, processes) = (format!("updates, {name}{suffix}"), cluster::processes(cluster));
         let (done, started) = (AtomicBool::new(false), Instant::now());
-        let update = || updates.run_until(Pace::Saturate, UNLIMITED, || done.load(Ordering::Relaxed));
+        let update = || load.updates.run_until(Pace::Saturate, UNLIMITED, || done.load(Ordering::Relaxed));
         let (took, updates) = thread::scope(|scope| {
             let updates = (*setup == Setup::Saturated)
                 .then(|| scope.spawn(|| measure_usage(&processes, &name, update)));
@@ -232,39 +202,12 @@ impl Phases<'_> {
         name: &str,
         task: impl FnOnce(&mut Cluster) -> io::Result<()>,
     ) -> Result<(), Box<dyn Error>> {
-        let Phases { cluster, target, updates, options, suffix, results, .. } = self;
-        let (name, processes) = (format!("{name}{suffix}"), cluster::processes(cluster));
-        let workload = Workload { method: Method::Get, prefix: PREFIX, keys: options.keys, value_len: 0 };
-        let mode = LoadMode::OpenLoop { rate: RATE };
-        let plan = Plan { workload, connections: 1, mode, duration: UNLIMITED, requests: None, seed: 1 };
-        let (done, started) = (AtomicBool::new(false), Instant::now());
-        let is_done = || done.load(Ordering::Relaxed);
-        let update = || updates.run_until(Pace::Fixed { rate: RATE, p99_max: UNLIMITED }, UNLIMITED, is_done);
-        let get = || {
-            let mut until_done =
-                |_| if is_done() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-            run_with_callback(target, &plan, &mut until_done)
-        };
-        let (outcome, updates, gets) = thread::scope(|scope| {
-            let updates = scope.spawn(|| with_realtime_priority(|| measure_usage(&processes, &name, update)));
-            let gets = scope.spawn(|| with_realtime_priority(get));
-            let outcome = task(cluster).map(|()| started.elapsed());
-            done.store(true, Ordering::Relaxed);
-            (
-                outcome,
-                updates.join().expect("the load does not panic"),
-                gets.join().expect("the load does not panic"),
-            )
-        });
-        let (took, updates, gets) = (outcome?, updates??, gets?);
-        if updates.steal > STEAL_MAX {
-            results.add_outcome(&name, Err("the host has stalled"));
-            return Ok(());
-        }
-        results.add(&name, updates);
-        let gets = (gets.kept_up && gets.failures == 0).then(|| Sample::default().with_timing(&gets));
-        results.add_outcome(&name.replacen("updates", "gets", 1), gets.ok_or(OVERLOADED));
-        results.add_value(&name.replacen("updates", "duration", 1), "s", took.as_secs_f64());
+        let Phases { cluster, load, suffix, results, .. } = self;
+        let (processes, started) = (cluster::processes(cluster), Instant::now());
+        let mut took = Duration::ZERO;
+        let phase = load.run(&processes, RATE, || task(cluster).inspect(|()| took = started.elapsed()))?;
+        phase.record(&format!(", {name}{suffix}"), results);
+        results.add_value(&format!("duration, {name}{suffix}"), "s", took.as_secs_f64());
         Ok(())
     }
 }
@@ -276,14 +219,6 @@ fn remotely(task: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
         task()
     };
     thread::scope(|scope| scope.spawn(run).join()).expect("the task does not panic")
-}
-
-fn revision(address: SocketAddr) -> io::Result<i64> {
-    Ok(expect_ok(Client::open(address)?.status())?.header.unwrap_or_default().revision)
-}
-
-fn compact(address: SocketAddr) -> io::Result<()> {
-    expect_ok(Client::open(address)?.compact(revision(address)?, false)).map(drop)
 }
 
 /// Lists the objects in pages for `duration`, and discards the responses.
@@ -315,17 +250,4 @@ fn download_snapshot(address: SocketAddr) -> io::Result<()> {
         Some(status) if status.code == 0 => Ok(()),
         status => Err(io::Error::other(format!("the Snapshot call failed: {status:?}"))),
     }
-}
-
-/// Compacts at `revision` and defragments. Returns when the disk space has been reclaimed.
-fn compact_and_defragment(address: SocketAddr, revision: i64) -> io::Result<()> {
-    let mut client = Client::open(address)?;
-    client.conn().set_read_timeout(MAINTENANCE_TIMEOUT)?;
-    let failed = |status| io::Error::other(format!("compaction or defragmentation failed: {status:?}"));
-    client.compact(revision, true)?.map_err(failed)?;
-    let defragment = "/etcdserverpb.Maintenance/Defragment";
-    client
-        .call::<_, pb::DefragmentResponse>(defragment, &pb::DefragmentRequest::default())?
-        .map_err(failed)?;
-    Ok(())
 }

@@ -4,6 +4,7 @@
 //! warm-up in which the files reach their size, and with compactions running. Clients and peers use mutual TLS.
 
 use std::error::Error;
+use std::path::Path;
 use std::time::Duration;
 
 use kontiki_tests::harness::scratch::Scratch;
@@ -14,12 +15,17 @@ use super::cluster;
 use super::contender::Contender;
 use super::restart::{anonymous_mb, sync_disks};
 use super::results::Results;
-use super::scenario::{OVERLOADED, Options, measure_usage};
+use super::scenario::{OVERLOADED, Options, Outcome, measure_usage};
+use super::volume::{NO_VOLUME, Volume};
 
-/// The names of the three measurements in reports.
+/// The names of the four measurements in reports.
 pub(super) const UPDATES: &str = "compare-and-swap 4 KiB 70x4";
 pub(super) const CLUSTER_UPDATES: &str = "3 members: compare-and-swap 4 KiB 70x4";
+pub(super) const VOLUME_UPDATES: &str = "compare-and-swap 4 KiB 70x4, 3000 IOPS and 125 MB/s";
 const UPDATE_MEMORY: &str = "anonymous memory after 40 s of compare-and-swap at 4000/s";
+
+/// The limit of the smallest general-purpose volumes in public clouds.
+const VOLUME_IOPS: u32 = 3_000;
 
 /// Compactions are frequent, so that a measurement of a few seconds contains several.
 const PLAN: UpdatePlan = UpdatePlan {
@@ -46,20 +52,21 @@ pub(super) fn run_updates(
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
     for (name, members) in [(UPDATES, 1), (CLUSTER_UPDATES, 3)] {
-        if !options.is_selected(name) {
-            continue;
+        if options.is_selected(name) {
+            let scratch = Scratch::new(&contender.binary.name)?;
+            results.add_outcome(name, saturate(contender, scratch.path(), members, options)?);
         }
-        let scratch = Scratch::new(&contender.binary.name)?;
-        let (mut cluster, leader) = cluster::start_with_tls(contender, &scratch, members)?;
-        let mut updates = Updates::open(&leader, &PLAN)?;
-        updates.run(Pace::Saturate, options.duration)?;
-        // Writes that are still in the page cache count towards the period in which they were made.
-        sync_disks()?;
-        let run = || {
-            let summary = updates.run(Pace::Saturate, options.duration)?;
-            sync_disks().map(|()| summary)
-        };
-        results.add_outcome(name, measure_usage(&cluster::processes(&mut cluster), name, run)?);
+    }
+    if options.is_selected(VOLUME_UPDATES) {
+        let scratch = Scratch::new("volume")?;
+        let dir = scratch.path().join("mount");
+        match Volume::mount(&dir) {
+            Ok(volume) => {
+                volume.limit(Some(VOLUME_IOPS));
+                results.add_outcome(VOLUME_UPDATES, saturate(contender, &dir, 1, options)?);
+            }
+            Err(_) => results.add_outcome(VOLUME_UPDATES, Err(NO_VOLUME)),
+        }
     }
     if round == 1 && options.is_selected(UPDATE_MEMORY) {
         let running = contender.start()?;
@@ -72,4 +79,23 @@ pub(super) fn run_updates(
         }
     }
     Ok(())
+}
+
+/// Starts `members` in `dir`, and measures the highest rate of updates.
+fn saturate(
+    contender: &Contender,
+    dir: &Path,
+    members: usize,
+    options: &Options,
+) -> Result<Outcome, Box<dyn Error>> {
+    let (mut cluster, leader) = cluster::start_with_tls(contender, dir, members)?;
+    let mut updates = Updates::open(&leader, &PLAN)?;
+    updates.run(Pace::Saturate, options.duration)?;
+    // Writes that are still in the page cache count towards the period in which they were made.
+    sync_disks()?;
+    let run = || {
+        let summary = updates.run(Pace::Saturate, options.duration)?;
+        sync_disks().map(|()| summary)
+    };
+    Ok(measure_usage(&cluster::processes(&mut cluster), "the updates", run)?)
 }

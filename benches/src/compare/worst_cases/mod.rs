@@ -117,7 +117,7 @@ fn idle_cpu_percent(contender: &Contender, options: &Options) -> Result<f64, Box
     if contender.is_kontiki() {
         contender.binary.flags.push("--kontiki-threads=8".to_owned());
     } else {
-        contender.binary.launcher = vec!["env".to_owned(), "GOMAXPROCS=8".to_owned()];
+        contender.binary.launcher.extend(["env", "GOMAXPROCS=8"].map(str::to_owned));
     }
     let server = contender.start()?.server;
     settle(&server)?;
