@@ -168,7 +168,7 @@ impl<C: Connection> Run<'_, C> {
         let end = self.start + self.plan.duration;
         while Instant::now() < end && !self.has_sent_all() && self.keeps_up() {
             self.send_due();
-            self.poll_once(end)?;
+            self.poll_once(self.next_send().map_or(end, |due| due.min(end)))?;
             if progress(Progress { succeeded: self.latencies.len() as u64, failed: self.failures() })
                 .is_break()
             {
@@ -266,10 +266,9 @@ impl<C: Connection> Run<'_, C> {
         }
     }
 
-    /// Flushes the output, waits until a response arrives or the next request is due, and processes the
-    /// responses.
-    fn poll_once(&mut self, end: Instant) -> io::Result<()> {
-        let limit = self.next_timeout(end);
+    /// Flushes the output, waits for a response until `deadline` at the latest, and processes the responses.
+    fn poll_once(&mut self, deadline: Instant) -> io::Result<()> {
+        let limit = deadline.saturating_duration_since(Instant::now()).min(EPOLL_TIMEOUT_MIN);
         let latencies = &mut self.latencies;
         self.poller.flush(self.connections.iter_mut().map(Connection::socket))?;
         for index in self.poller.wait(limit)? {
@@ -279,12 +278,14 @@ impl<C: Connection> Run<'_, C> {
         Ok(())
     }
 
-    fn next_timeout(&self, end: Instant) -> Duration {
-        let next = match self.plan.mode {
-            LoadMode::OpenLoop { rate } => self.due_at(rate).min(end),
-            LoadMode::ClosedLoop { .. } => end,
-        };
-        next.saturating_duration_since(Instant::now()).min(EPOLL_TIMEOUT_MIN)
+    /// Returns the time of the next request, or `None` if that depends on the server.
+    ///
+    /// An overdue request that cannot be sent must not end every wait at once. The spinning thread would take a CPU from
+    /// a server on the same host, and do so just when that server has fallen behind.
+    fn next_send(&self) -> Option<Instant> {
+        let LoadMode::OpenLoop { rate } = self.plan.mode else { return None };
+        let connection = &self.connections[(self.sent % self.connections.len() as u64) as usize];
+        connection.can_send().then(|| self.due_at(rate))
     }
 }
 
@@ -295,23 +296,42 @@ mod tests {
     use super::*;
     use crate::workload::Method;
 
+    /// Returns a run of `plan` that should have begun `delay` ago.
+    fn late_run<'a>(plan: &'a Plan, listener: &TcpListener, delay: Duration) -> Run<'a, UnaryConnection> {
+        let target = listener.local_addr().unwrap().into();
+        Run {
+            plan,
+            connections: vec![UnaryConnection::open(&target, &plan.workload).unwrap()],
+            poller: Poller::new().unwrap(),
+            keys: KeyGenerator::InOrder(0),
+            sent: 0,
+            latencies: Latencies::default(),
+            start: Instant::now() - delay,
+        }
+    }
+
     #[test]
     fn an_open_loop_that_is_late_sends_no_more_than_its_plan() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 1 };
         let (mode, duration) = (LoadMode::OpenLoop { rate: 10.0 }, Duration::from_secs(1));
-        let mut run = Run {
-            plan: &Plan { workload, connections: 1, mode, duration, requests: None, seed: 0 },
-            connections: vec![
-                UnaryConnection::open(&listener.local_addr().unwrap().into(), &workload).unwrap(),
-            ],
-            poller: Poller::new().unwrap(),
-            keys: KeyGenerator::InOrder(0),
-            sent: 0,
-            latencies: Latencies::default(),
-            start: Instant::now() - 2 * duration,
-        };
+        let plan = Plan { workload, connections: 1, mode, duration, requests: None, seed: 0 };
+        let mut run = late_run(&plan, &listener, 2 * duration);
         run.send_due();
         assert_eq!(run.sent, 10);
+    }
+
+    /// The listener never answers, so the connection's window fills up.
+    #[test]
+    fn an_open_loop_that_cannot_send_waits_for_the_server() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let workload = Workload { method: Method::Put, prefix: "", keys: 1, value_len: 10_000 };
+        let (mode, duration) = (LoadMode::OpenLoop { rate: 1_000.0 }, Duration::from_secs(10));
+        let plan = Plan { workload, connections: 1, mode, duration, requests: None, seed: 0 };
+        let mut run = late_run(&plan, &listener, Duration::from_secs(1));
+        assert_eq!(run.next_send(), Some(run.start));
+        run.send_due();
+        assert!(run.sent < 1_000, "all {} overdue requests were sent", run.sent);
+        assert_eq!(run.next_send(), None);
     }
 }
