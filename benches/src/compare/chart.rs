@@ -67,7 +67,7 @@ struct Point {
     median: f64,
     /// The latencies of the best and of the worst round.
     range: (f64, f64),
-    /// Whether the server has sustained the rate in every round.
+    /// Whether the server has sustained the rate in most rounds.
     is_sustained: bool,
 }
 
@@ -108,12 +108,12 @@ fn bar_groups(results: &Results) -> Vec<BarGroup<'_>> {
 fn curve(results: &Results, server: &str, condition: &str) -> Vec<Point> {
     let point = |rate: u32| {
         let scenario = format!("updates{}", rates::suffix(rate, condition));
-        let (answered_min, _) = results.range(server, &scenario, Metric::Rate)?;
+        let answered = results.median(server, &scenario, Metric::Rate)?;
         Some(Point {
             rate: rate.into(),
             median: results.median(server, &scenario, Metric::P99)?,
             range: results.range(server, &scenario, Metric::P99)?,
-            is_sustained: answered_min >= SUSTAINED_FRACTION_MIN * f64::from(rate),
+            is_sustained: answered >= SUSTAINED_FRACTION_MIN * f64::from(rate),
         })
     };
     RATES.into_iter().filter_map(point).collect()
@@ -167,14 +167,14 @@ fn draw_bars(area: &Area<'_>, groups: &[BarGroup<'_>]) -> DrawResult {
 
 /// Draws one panel for each condition. Both have the same logarithmic axes.
 fn draw_latencies(area: &Area<'_>, results: &Results) -> DrawResult {
-    let subtitle = "Points are medians, and lines span all rounds. A hollow point is a rate that some round did not sustain.";
+    let subtitle = "Points are medians, and lines span all rounds. A hollow point is a rate that the server did not sustain.";
     draw_title(area, "p99 latency of updates on three members", subtitle)?;
-    let panels = [(QUIET, "Quiet"), (COMPACTING, "With a compaction at the start of each measurement")];
+    let panels = [(QUIET, "Quiet"), (COMPACTING, "After the start of a compaction")];
     let curves = |condition| results.servers().into_iter().map(move |it| (it, curve(results, it, condition)));
     let points = panels.iter().flat_map(|(condition, _)| curves(condition)).flat_map(|(_, points)| points);
     let (ms_min, ms_max) =
         points.fold((1.0, 10.0), |(min, max), it| (it.range.0.min(min), it.range.1.max(max)));
-    let rates = f64::from(RATES[0]) * 0.8..f64::from(RATES[RATES.len() - 1]) * 1.25;
+    let rates = f64::from(RATES[0]) * 0.8..f64::from(RATES[RATES.len() - 1]) * 1.4;
     let (_, below_title) = area.split_vertically(TITLE_HEIGHT - MARGIN);
     for (panel, (condition, caption)) in below_title.split_evenly((1, 2)).iter().zip(panels) {
         let mut chart = ChartBuilder::on(panel)

@@ -23,7 +23,7 @@ pub(super) const QUIET: &str = "quiet";
 pub(super) const COMPACTING: &str = "compacting";
 
 /// The time for which the lowest rate is sent before the first measurement of each condition.
-const WARM_UP: Duration = Duration::from_secs(1);
+const WARM_UP: Duration = Duration::from_secs(3);
 
 /// Returns the end of the names of the two scenarios for `rate` under `condition`.
 pub(super) fn suffix(rate: u32, condition: &str) -> String {
