@@ -323,14 +323,26 @@ fn old_wal_is_never_combined_with_a_new_or_restored_member() {
     DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap();
 }
 
+/// Works like `cp -r`. A child process would briefly inherit the locks of the tests that run at the same time.
+fn copy_over(from: &Path, to: &Path) {
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            fs::create_dir_all(&target).unwrap();
+            copy_over(&entry.path(), &target);
+        } else {
+            fs::copy(entry.path(), target).unwrap();
+        }
+    }
+}
+
 #[test]
 fn member_that_was_copied_over_another_is_rejected() {
     let (_parent, path) = dir();
     let other = path.with_file_name("other");
     initialize(&path);
     initialize(&other);
-    let copy = std::process::Command::new("cp").arg("-r").arg(member_dir(&other)).arg(&path).status();
-    assert!(copy.unwrap().success());
+    copy_over(&member_dir(&other), &member_dir(&path));
     assert!(matches!(DataDir::open(&path, None, Duration::ZERO), Err(DataDirError::MixedMembers(_))));
 }
 
