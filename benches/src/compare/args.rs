@@ -37,7 +37,8 @@ pub struct Args {
     #[arg(long = "part", value_name = "PART", value_delimiter = ',')]
     parts: Vec<Part>,
 
-    /// Repeat the chart and the table of the README against etcd, in about 15 minutes
+    /// Repeat the chart and the table of the README against etcd, in 15 to 20 minutes; one row needs root, and one
+    /// needs --kube-apiserver
     #[arg(long, conflicts_with_all = ["parts", "only", "label", "servers", "quick"])]
     readme: bool,
 

@@ -44,7 +44,7 @@ const BARS_LEFT: i32 = 370;
 const BAR_LENGTH_MAX: f64 = 410.0;
 const LATENCY_CHART_HEIGHT: u32 = 420;
 
-/// A server has sustained a rate if it has answered at least this fraction of it.
+/// A server has sustained a rate if it has answered at least this fraction of both the updates and the gets.
 const SUSTAINED_FRACTION_MIN: f64 = 0.95;
 
 const FONT: &str = "sans-serif";
@@ -108,12 +108,13 @@ fn bar_groups(results: &Results) -> Vec<BarGroup<'_>> {
 fn curve(results: &Results, server: &str, condition: &str) -> Vec<Point> {
     let point = |rate: u32| {
         let scenario = format!("updates{}", rates::suffix(rate, condition));
-        let answered = results.median(server, &scenario, Metric::Rate)?;
+        let gets = scenario.replacen("updates", "gets", 1);
+        let [updates, gets] = [&scenario, &gets].map(|name| results.median(server, name, Metric::Rate));
         Some(Point {
             rate: rate.into(),
             median: results.median(server, &scenario, Metric::P99)?,
             range: results.range(server, &scenario, Metric::P99)?,
-            is_sustained: answered >= SUSTAINED_FRACTION_MIN * f64::from(rate),
+            is_sustained: updates?.min(gets?) >= SUSTAINED_FRACTION_MIN * f64::from(rate),
         })
     };
     RATES.into_iter().filter_map(point).collect()
@@ -275,6 +276,7 @@ mod tests {
         };
         let svg = add("put 10x100");
         assert!(svg.contains("2,345") && svg.contains(KONTIKI) && !svg.contains("Linearizable get"));
+        add("gets at 2000/s, quiet");
         let svg = add("updates at 2000/s, quiet");
         assert!(svg.contains("p99 latency") && !svg.contains("2,345"));
         let is_sustained = |server| curve(&results, server, QUIET)[0].is_sustained;

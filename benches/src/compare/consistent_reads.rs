@@ -49,8 +49,7 @@ pub(super) fn run_consistent_reads(
     let (_process, mut api) = start_api_server(program, &cluster.clients(), scratch.path())?;
     let mut writer = Client::open(cluster.clients()[0])?;
     for (name, pause) in SCENARIOS {
-        let (mut latencies, duration) = (Latencies::default(), options.duration / SCENARIOS.len() as u32);
-        let end = Instant::now() + duration;
+        let (mut latencies, end) = (Latencies::default(), Instant::now() + options.duration);
         while Instant::now() < end {
             thread::sleep(pause);
             let written = expect_ok(writer.put(b"/other", b""))?.header.unwrap_or_default().revision;
@@ -61,7 +60,7 @@ pub(super) fn run_consistent_reads(
                 return Err(format!("a list does not reflect revision {written}: {list}").into());
             }
         }
-        let rate = latencies.len() as f64 / duration.as_secs_f64();
+        let rate = latencies.len() as f64 / options.duration.as_secs_f64();
         results.add(name, Sample { rate, ..Sample::default() }.with_latencies(&latencies));
     }
     Ok(())

@@ -24,7 +24,7 @@ use crate::streams::{Pace, UpdatePlan, Updates};
 use super::counters::Counters;
 use super::node_leases::LEASE_LEN;
 use super::results::{Results, Sample};
-use super::scenario::{OVERLOADED, UNLIMITED};
+use super::scenario::UNLIMITED;
 
 /// The prefix of all objects.
 pub(super) const PREFIX: &str = "/registry/leases/";
@@ -106,8 +106,14 @@ impl Phase {
     pub(super) fn record(&self, suffix: &str, results: &mut Results) {
         let Phase { updates, gets, usage } = self;
         results.add(&format!("updates{suffix}"), usage.with_timing(updates));
-        let gets = (gets.kept_up && gets.failures == 0).then(|| Sample::default().with_timing(gets));
-        results.add_outcome(&format!("gets{suffix}"), gets.ok_or(OVERLOADED));
+        // The gets end early if they fall behind. Their rate then refers to the whole phase, and they have no latencies.
+        let gets = match gets.kept_up && gets.failures == 0 {
+            true => Sample::default().with_timing(gets),
+            false => {
+                Sample { rate: gets.completed as f64 / updates.elapsed.as_secs_f64(), ..Sample::default() }
+            }
+        };
+        results.add(&format!("gets{suffix}"), gets);
     }
 }
 

@@ -42,6 +42,11 @@ pub(super) fn date() -> String {
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }
 
+/// Returns whether this process may give its threads real-time priority.
+pub(super) fn allows_realtime_priority() -> bool {
+    Command::new("chrt").args(["--fifo", "1", "true"]).output().is_ok_and(|output| output.status.success())
+}
+
 fn field(text: &str, name: &str) -> String {
     let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_default();
     line.split_once(':').map_or_else(|| "unknown".into(), |(_, value)| value.trim().to_owned())

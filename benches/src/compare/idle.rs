@@ -24,6 +24,11 @@ const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(60);
 const PREFIX: &str = "objects/";
 const VALUE_LEN: usize = 64;
 
+/// A server has finished its background work when it uses less than [`SETTLED_CPU_PERCENT`] for one interval.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(300);
+const SETTLE_INTERVALS_MAX: usize = 30;
+const SETTLED_CPU_PERCENT: f64 = 3.0;
+
 /// The names of the three measurements in reports.
 const IDLE_CPU: &str = "idle CPU, empty store";
 const IDLE_MEMORY: &str = "idle memory, empty store";
@@ -39,7 +44,7 @@ pub(super) fn run_idle(
     let running = contender.start()?;
     let id = running.server.id();
     thread::sleep(SETTLE_TIME);
-    results.add_value(IDLE_CPU, "% of a core", cpu_percent(id, IDLE_TIME)?);
+    results.add_value(IDLE_CPU, "% of a core", cpu_percent(&[id], IDLE_TIME)?);
     results.add_value(IDLE_MEMORY, "MB", resident_mb(id)?);
     if !options.is_selected(LOADED_MEMORY) {
         return Ok(());
@@ -56,10 +61,21 @@ pub(super) fn run_idle(
     Ok(())
 }
 
-/// Waits for `duration`, and returns the percentage of one core that the process `id` has used in that time.
-pub(super) fn cpu_percent(id: u32, duration: Duration) -> io::Result<f64> {
-    let before = Counters::read(&[id])?;
+/// Waits for `duration`, and returns the percentage of one core that `processes` have used in that time.
+pub(super) fn cpu_percent(processes: &[u32], duration: Duration) -> io::Result<f64> {
+    let before = Counters::read(processes)?;
     thread::sleep(duration);
-    let usage = Counters::read(&[id])?.since(&before);
+    let usage = Counters::read(processes)?.since(&before);
     Ok(usage.cpu_us / duration.as_micros() as f64 * 100.0)
+}
+
+/// Waits until `processes` have done the work that earlier requests have caused, so that a measurement does not include
+/// it.
+pub(super) fn settle(processes: &[u32]) -> io::Result<()> {
+    for _ in 0..SETTLE_INTERVALS_MAX {
+        if cpu_percent(processes, SETTLE_INTERVAL)? < SETTLED_CPU_PERCENT * processes.len() as f64 {
+            break;
+        }
+    }
+    Ok(())
 }

@@ -1,7 +1,8 @@
 //! The `rates` part: the latency of three members as a function of the offered rate, with and without compactions.
 //!
 //! Every server is offered every rate in every round, and no result is left out. A rate that a server cannot sustain
-//! shows in the report as a lower rate of responses.
+//! shows in the report as a lower rate of responses. Each measurement begins when the members are idle again, so none
+//! inherits the work of another.
 
 use std::error::Error;
 use std::thread;
@@ -12,6 +13,7 @@ use kontiki_tests::harness::scratch::Scratch;
 use super::cluster;
 use super::contender::Contender;
 use super::fixed_load::{FixedLoad, compact_and_defragment, compact_and_wait};
+use super::idle::settle;
 use super::results::Results;
 use super::scenario::Options;
 
@@ -23,7 +25,7 @@ pub(super) const QUIET: &str = "quiet";
 pub(super) const COMPACTING: &str = "compacting";
 
 /// The time for which the lowest rate is sent before the first measurement of each condition.
-const WARM_UP: Duration = Duration::from_secs(3);
+const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Returns the end of the names of the two scenarios for `rate` under `condition`.
 pub(super) fn suffix(rate: u32, condition: &str) -> String {
@@ -52,6 +54,7 @@ pub(super) fn run_rates(
         }
         load.run(&processes, RATES[0].into(), || wait(WARM_UP))?;
         for rate in RATES {
+            settle(&processes)?;
             let phase = load.run(&processes, rate.into(), || match condition {
                 COMPACTING => compact_and_wait(leader, options.duration),
                 _ => wait(options.duration),

@@ -132,8 +132,9 @@ impl Report<'_> {
             text += &format!("- Rounds of the idle measurements: {idle_rounds}\n");
         }
         if has_any(&[Part::Rates, Part::Stalls, Part::Tail]) {
+            let priority = if host::allows_realtime_priority() { "real-time" } else { "normal" };
             text += &format!(
-                "- Data under the fixed rates: {keys} objects of {} bytes\n",
+                "- Fixed rates: {keys} objects of {} bytes, and clients with {priority} priority\n",
                 node_leases::LEASE_LEN
             );
         }

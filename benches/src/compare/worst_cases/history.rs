@@ -165,7 +165,7 @@ fn read_queue_head(server: &Server) -> io::Result<f64> {
 
 /// Waits until the server is idle, and returns the milliseconds of CPU time that it uses while `requests` runs.
 fn measure_cpu_ms(server: &Server, requests: impl FnOnce() -> io::Result<()>) -> io::Result<f64> {
-    settle(server)?;
+    settle(&[server.id()])?;
     let before = Counters::read(&[server.id()])?;
     requests()?;
     Ok(Counters::read(&[server.id()])?.since(&before).cpu_us / 1e3)

@@ -78,7 +78,7 @@ pub(super) fn run_cold_lists(
         let contents = list(&mut Client::open(running.server.client())?, 0, PAGE_KEYS)?;
         let complete = contents.iter().filter(|kv| kv.value.len() == COLD_VALUE_LEN).count();
         check(complete as u64 == COLD_KEYS, "the list before the restart is incomplete")?;
-        settle(&running.server)?;
+        settle(&[running.server.id()])?;
         let site = terminate(&contender.binary, running.server)?;
         stores.push(ColdStore { member, site, contents });
     }

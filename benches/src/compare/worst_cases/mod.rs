@@ -11,7 +11,6 @@ mod limited_iops;
 use std::error::Error;
 use std::io;
 use std::process::Command;
-use std::time::Duration;
 
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
@@ -21,7 +20,7 @@ use kontiki_tests::harness::server::Server;
 use load::{LoadMode, Plan};
 
 use super::contender::Contender;
-use super::idle::cpu_percent;
+use super::idle::{cpu_percent, settle};
 use super::results::Results;
 use super::scenario::Options;
 use limited_iops::{COLD_LIST, LIMITED_PUTS};
@@ -32,11 +31,6 @@ const IDLE_THREADS: &str = "idle member with 8 threads";
 
 /// The unit of the CPU time of a whole measurement.
 const CPU_MS: &str = "ms of CPU time";
-
-/// A server has finished its background work when it uses less than [`SETTLED_CPU_PERCENT`] for one interval.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
-const SETTLE_INTERVALS_MAX: usize = 20;
-const SETTLED_CPU_PERCENT: f64 = 3.0;
 
 /// The small store has 2 MB of live values. Each pass overwrites all of them, and is followed by a compaction.
 const SMALL_KEYS: u64 = 4_000;
@@ -102,7 +96,7 @@ fn small_directory_mb(contender: &Contender, options: &Options) -> Result<f64, B
         check(count_and_revision(&mut client)? == (SMALL_KEYS as i64, revision), "some puts are missing")?;
         expect_ok(client.compact(revision, true))?;
     }
-    settle(&server)?;
+    settle(&[server.id()])?;
     // A graceful shutdown might free space that a running member needs.
     let site = server.kill()?;
     let output = Command::new("du").args(["-s", "-B1"]).arg(site.data_dir()).output()?;
@@ -120,20 +114,10 @@ fn idle_cpu_percent(contender: &Contender, options: &Options) -> Result<f64, Box
         contender.binary.launcher.extend(["env", "GOMAXPROCS=8"].map(str::to_owned));
     }
     let server = contender.start()?.server;
-    settle(&server)?;
-    let percent = cpu_percent(server.id(), options.duration)?;
+    settle(&[server.id()])?;
+    let percent = cpu_percent(&[server.id()], options.duration)?;
     check(count_and_revision(&mut Client::open(server.client())?)? == (0, 1), "the store is not empty")?;
     Ok(percent)
-}
-
-/// Waits until the work that earlier requests have caused is done, so that a measurement does not include it.
-fn settle(server: &Server) -> io::Result<()> {
-    for _ in 0..SETTLE_INTERVALS_MAX {
-        if cpu_percent(server.id(), SETTLE_INTERVAL)? < SETTLED_CPU_PERCENT {
-            break;
-        }
-    }
-    Ok(())
 }
 
 /// Returns the number of keys in the store and its current revision.
