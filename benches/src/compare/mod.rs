@@ -11,8 +11,8 @@
 //! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
 //! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
 //! of the other stores. `counters` and `host` read from the kernel, `cpus` divides the CPUs, and `volume` imitates a
-//! cloud volume. `report` writes the files, with the help of `baseline` and `chart`.
-//! `args` defines the command line.
+//! cloud volume. `report` writes the files, with the help of `baseline` and `chart`. `fixed_load` is the load of the
+//! parts that run at a fixed rate, and `args` defines the command line.
 
 mod args;
 mod baseline;
