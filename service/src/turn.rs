@@ -27,6 +27,9 @@ pub(crate) struct SendState {
     /// Whether the call's last turn only started a load, so that its next turn comes first. Otherwise the loads of the
     /// calls ahead of it could evict its data every time, and none of them would ever continue.
     pub is_owed_turn: bool,
+    /// Whether the call has left its queue and has not taken its turn yet. If its connection has no room, it keeps the
+    /// turn until there is some. The calls ahead of it would otherwise fill a slow connection every time.
+    pub has_turn: bool,
 }
 
 /// The remaining budget of a call's turn.

@@ -4,7 +4,10 @@
 //! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work:
 //! it runs as soon as the call is writable. Most calls need no more. Everything after that is bulk work, or
 //! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task, in which
-//! the clients take turns.
+//! the clients take turns. The room of a slow connection goes to its foreground work first, and then to its other
+//! calls in the order in which their turns came.
+
+use std::collections::VecDeque;
 
 use engine::mvcc::history::prefetch::Prefetch;
 use engine::mvcc::scan::Budget;
@@ -12,7 +15,7 @@ use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
 use engine::types::Revision;
-use net::grpc::Status;
+use net::grpc::{self, Status};
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
 
 use crate::calls::lifecycle::OpenCalls;
@@ -35,8 +38,8 @@ const TASKS: [Task; 3] = [Task::Send, Task::Stream, Task::ClientSnapshot];
 pub(crate) struct Responder {
     /// The calls that wait for a turn, in one queue for each of [`TASKS`]. Some of them may have ended.
     queues: [FairQueue<CallKey>; TASKS.len()],
-    /// The call that has just been taken from its queue.
-    current: Option<CallKey>,
+    /// The calls of the connection being filled that take their turns after its foreground work.
+    deferred: VecDeque<grpc::CallId>,
     pins: Pins,
     /// Reusable buffer for encoding responses.
     scratch: Vec<u8>,
@@ -45,7 +48,7 @@ pub(crate) struct Responder {
 impl Responder {
     /// Creates a responder whose streamed responses pin their revisions in `pins`.
     pub(crate) fn new(pins: Pins) -> Responder {
-        Responder { queues: Default::default(), current: None, pins, scratch: Vec::new() }
+        Responder { queues: Default::default(), deferred: VecDeque::new(), pins, scratch: Vec::new() }
     }
 
     /// Sends `reply` to a call that has no state, or starts a streamed response for it.
@@ -179,12 +182,11 @@ impl Responder {
                     std::mem::take(&mut state.is_queued),
                     "{call_key:?} was in a queue without knowing it"
                 );
-                self.current = Some(call_key);
+                state.has_turn = true;
                 let filled = open.with_call(call_key, |open, server| {
                     server.want_writable(call_key.call);
                     self.fill_writable(call_key.conn, open, server, store)
                 });
-                self.current = None;
                 filled.transpose()?;
                 open.balance_memory();
             }
@@ -214,9 +216,15 @@ impl Responder {
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        while let Some((call, window)) = server.poll_writable() {
+        let mut resumed = None;
+        loop {
+            let Some((call, window)) = server.poll_writable() else {
+                resumed = self.deferred.pop_front();
+                let Some(call) = resumed else { return Ok(()) };
+                server.want_writable(call);
+                continue;
+            };
             let call_key = CallKey { conn, call };
-            let is_current = self.current.take_if(|current| *current == call_key).is_some();
             let is_first_in_line = self.queue(Task::Send).is_empty();
             let Some((state, task)) = send_state(&mut open.calls, call_key) else {
                 if let Some((forwarder, forwarded)) = open.forwarded(call_key) {
@@ -227,8 +235,13 @@ impl Responder {
             if state.is_queued || state.is_loading {
                 continue;
             }
+            if state.has_turn && task != Task::Send && resumed != Some(call) {
+                self.deferred.push_back(call);
+                continue;
+            }
             let steps = store.scheduler().grant(task).0.min(QUANTUM / task.step_units());
-            if steps > 0 && (is_current || task == Task::Send && is_first_in_line) {
+            let has_turn = std::mem::take(&mut state.has_turn);
+            if steps > 0 && (has_turn || task == Task::Send && is_first_in_line) {
                 let capacity = window.min((steps * task.step_units()) as usize * BYTES_PER_UNIT);
                 self.run_turn(call_key, task, Turn { budget: Budget(steps), capacity }, open, server, store)?;
             } else {
@@ -237,7 +250,6 @@ impl Responder {
                 push(self.queue(task), server.client(call), call_key);
             }
         }
-        Ok(())
     }
 
     /// Lets a call produce output within the limits of `turn`, and charges `task` for it.

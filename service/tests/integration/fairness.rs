@@ -480,3 +480,32 @@ fn scans_take_turns_by_client_and_not_by_call() {
         assert_eq!(ended(&mut node, offender, &flood), 0);
     });
 }
+
+#[test]
+fn lists_and_a_snapshot_share_a_slow_connection_and_let_small_responses_pass() {
+    for step in [16 << 10, 50 << 10, 200 << 10] {
+        on_both_threads(|| {
+            let mut node = Node::new();
+            let writer = node.connect(WINDOW);
+            fill(&mut node, writer, 400, 10_000);
+            // Only the window of the connection limits the responses.
+            let client = node.connect(1 << 30);
+            node.set_window_updates(client, false);
+            let [first, second] = [(); 2].map(|()| node.send(client, RANGE, &range("k", "l")));
+            let snapshot = node.send(client, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
+            for _ in 0..(3 << 20) / step {
+                node.run_until_idle();
+                node.write(client, |http2| http2.grant(0, step));
+            }
+            let lens = [first, second, snapshot].map(|stream| node.stream(client, stream).body.len());
+            let total: usize = lens.iter().sum();
+            assert!(lens.iter().all(|len| *len > total / 10), "{lens:?} bytes in steps of {step}");
+
+            let small = node.send(client, RANGE, &get("absent"));
+            node.run_until_idle();
+            node.write(client, |http2| http2.grant(0, step));
+            node.run_until_idle();
+            assert_succeeded(&mut node, client, &[small]);
+        });
+    }
+}
