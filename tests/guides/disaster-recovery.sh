@@ -81,9 +81,11 @@ field() { sed -nE "s/^$2: +//p" "$scratch/$1/summary"; }
 
 # Step 3 of "Restore the cluster": prints the host of the newest source of FOUNDING. The backup is on the host `admin`.
 choose() { # FOUNDING SOURCE...
-  local source ours=()
+  local source founding ours=()
   for source in "${@:2}"; do
-    if [[ $(field "$source" Cluster) = *"founding $1" ]]; then ours+=("$source"); fi
+    founding=$(field "$source" Cluster | cut -d' ' -f3)
+    # Either may end in `*`, which stands for any digits.
+    if [[ $founding = $1 || $1 = $founding ]]; then ours+=("$source"); fi
   done
   {
     for source in "${ours[@]}"; do
