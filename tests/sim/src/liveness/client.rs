@@ -331,7 +331,11 @@ impl Client {
         let call = self.calls.get_mut(&tag).expect("the caller has found the call");
         call.stream = None;
         let Purpose::Request(request, acknowledged) = &call.purpose else {
-            call.due = if matches!(call.purpose, Purpose::Renewals) { now + RENEWAL_INTERVAL } else { now };
+            call.due = now;
+            if matches!(call.purpose, Purpose::Renewals) {
+                call.due += RENEWAL_INTERVAL;
+                checker.on_renewals_ended(now, self.index, node);
+            }
             return self.on_stream_messages(now, tag, messages, checker);
         };
         let (request, acknowledged, started_at) = (request.clone(), *acknowledged, call.started_at);

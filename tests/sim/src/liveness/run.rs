@@ -12,13 +12,10 @@ use super::client::{Client, Load};
 use super::faults::{Fault, Faults};
 use super::health_checker::{Expectation, HealthChecker, Truth};
 use super::lanes::Lanes;
-use super::service_checker::{RECOVERY_TIME, ServiceChecker};
+use super::service_checker::{RECOVERY_TIME, ServiceChecker, TURN_INTERVAL};
 use crate::directed::script::id;
 use crate::world::members::member_of;
 use crate::world::{RunError, World};
-
-/// The time between two turns of the clients and the checkers.
-const TURN_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The number of clients that have all endpoints.
 const CLIENT_COUNT: usize = 2;

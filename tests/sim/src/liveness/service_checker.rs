@@ -16,6 +16,9 @@ use crate::connection::CallFailure;
 /// The election timeout of the simulated members.
 pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The time between two turns of the clients and the checkers.
+pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(25);
+
 /// The time after a disturbance within which the clients must be served again.
 pub const RECOVERY_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(8);
 
@@ -88,6 +91,13 @@ impl ServiceChecker {
         self.silent_until.get(&node).is_some_and(|until| at <= *until)
     }
 
+    /// Returns whether `node` may refuse a call that began at `at`, because it has shed its clients since then. The
+    /// previous turn counts too, because a frontend thread learns of the end a moment after the replica.
+    fn may_refuse(&self, at: Duration, node: usize) -> bool {
+        self.flawless_from.is_none()
+            && self.shed_at.get(&node).is_some_and(|shed| *shed + TURN_INTERVAL >= at)
+    }
+
     pub(super) fn acknowledged_revision(&self) -> i64 {
         self.acknowledged.back().map_or(0, |(_, revision)| *revision)
     }
@@ -119,6 +129,16 @@ impl ServiceChecker {
     /// Records that the renewal stream of `client` is on `node`.
     pub(super) fn on_renewing(&mut self, now: Duration, client: usize, node: usize) {
         self.detoured.extend((self.shed_at.get(&node) == Some(&now)).then_some(client));
+    }
+
+    /// Records that `node` has ended the renewal stream of `client`.
+    ///
+    /// A member that sheds its clients or is cut off can do no more than that, and the client's balancer may choose such
+    /// a member several times in a row. The time until the next renewal therefore starts again.
+    pub(super) fn on_renewals_ended(&mut self, now: Duration, client: usize, node: usize) {
+        if self.may_refuse(now, node) || self.may_be_silent(now, node) {
+            self.renewed_at.entry(client).and_modify(|at| *at = now);
+        }
     }
 
     pub(super) fn on_renewed(
@@ -162,9 +182,8 @@ impl ServiceChecker {
         request: &Request,
         failure: &CallFailure,
     ) -> Result<(), String> {
-        let may_refuse =
-            self.flawless_from.is_none() && self.shed_at.get(&node).is_some_and(|at| *at >= started_at);
-        if self.may_be_silent(started_at, node) || (may_refuse && failure.is_refused_stream()) {
+        let is_shed = failure.is_refused_stream() && self.may_refuse(started_at, node);
+        if is_shed || self.may_be_silent(started_at, node) {
             return Ok(());
         }
         self.excuse(started_at, || {
