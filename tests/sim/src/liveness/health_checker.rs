@@ -190,7 +190,7 @@ impl HealthChecker {
         let Some(cause) = condition.stuck() else {
             // A new leader may have a working link to the member, which then needs time to catch up.
             let is_reconnected = truth.is_recovering()
-                && truth.world.leader().is_some_and(|leader| !truth.lanes.is_faulty(leader, node));
+                && truth.world.leader().is_some_and(|leader| truth.lanes.can_replicate(leader, node));
             let is_left_behind = self.expectation == Expectation::HealthyMajority
                 && truth.world.elapsed() > self.members[&node].stalled.1 + RECOVERY_TIME
                 && truth.hears_healthy_voter(node)

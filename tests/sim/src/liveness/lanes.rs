@@ -94,6 +94,12 @@ impl Lanes {
             .any(|link| link.is_cut || link.loses_large_packets)
     }
 
+    /// Returns whether entries from `leader` reach `follower`, and its small replies come back.
+    pub(super) fn can_replicate(&self, leader: usize, follower: usize) -> bool {
+        let (forth, back) = (self.link(leader, follower), self.link(follower, leader));
+        !(forth.is_cut || forth.loses_large_packets || back.is_cut)
+    }
+
     /// Ends the faults of all links. A blocked lane stays blocked until its reset.
     pub(super) fn repair(&mut self) {
         self.links.clear();
