@@ -4,8 +4,10 @@
 //! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work:
 //! it runs as soon as the call is writable. Most calls need no more. Everything after that is bulk work, or
 //! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task, in which
-//! the clients take turns. The room of a slow connection goes to its foreground work first, and then to its other
-//! calls in the order in which their turns came.
+//! the clients take turns.
+//!
+//! The calls of a slow connection also wait in line for its room. Whenever there is room, foreground work overtakes
+//! all other calls in that line but the first, so a flood of small responses cannot stop a watch, a list or a snapshot.
 
 use std::collections::VecDeque;
 
@@ -216,7 +218,7 @@ impl Responder {
         server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let mut resumed = None;
+        let (mut resumed, mut is_first_bulk_call) = (None, true);
         loop {
             let Some((call, window)) = server.poll_writable() else {
                 resumed = self.deferred.pop_front();
@@ -235,7 +237,8 @@ impl Responder {
             if state.is_queued || state.is_loading {
                 continue;
             }
-            if state.has_turn && task != Task::Send && resumed != Some(call) {
+            let has_bulk_turn = state.has_turn && task != Task::Send;
+            if has_bulk_turn && !std::mem::take(&mut is_first_bulk_call) && resumed != Some(call) {
                 self.deferred.push_back(call);
                 continue;
             }

@@ -509,3 +509,46 @@ fn lists_and_a_snapshot_share_a_slow_connection_and_let_small_responses_pass() {
         });
     }
 }
+
+#[test]
+fn small_responses_that_saturate_a_connection_do_not_stop_a_watch_a_list_or_a_snapshot() {
+    for step in [16 << 10, 50 << 10, 200 << 10] {
+        on_both_threads(|| {
+            let mut node = Node::new();
+            let writer = node.connect(WINDOW);
+            fill(&mut node, writer, 400, 10_000);
+            // Only the window of the connection limits the responses.
+            let client = node.connect(1 << 30);
+            node.set_window_updates(client, false);
+            let watch = node.open_stream(client, WATCH, &[]);
+            let replay = pb::WatchCreateRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                start_revision: 1,
+                ..Default::default()
+            };
+            let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(replay));
+            node.send_message(client, watch, &pb::WatchRequest { request_union });
+            let list = node.send(client, RANGE, &range("k", "l"));
+            let snapshot = node.send(client, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
+
+            let page = pb::RangeRequest { limit: 1, ..range("k", "l") };
+            let mut pages = Vec::new();
+            let mut lens_after = |bytes: u32| {
+                for _ in 0..bytes / step {
+                    pages.retain(|&stream| node.stream(client, stream).end.is_none());
+                    pages.extend(burst(&mut node, client, RANGE, &[], &page, 50 - pages.len()));
+                    node.run_until_idle();
+                    node.write(client, |http2| http2.grant(0, step));
+                    node.run_until_idle();
+                }
+                [watch, list, snapshot].map(|stream| node.stream(client, stream).body.len())
+            };
+            let (before, after) = (lens_after(2 << 20), lens_after(4 << 20));
+            assert!(
+                before.iter().zip(&after).all(|(before, after)| before < after),
+                "{before:?} and then {after:?} bytes in steps of {step}"
+            );
+        });
+    }
+}
