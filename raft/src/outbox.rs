@@ -21,11 +21,11 @@ use crate::types::{ConfState, Entry, HardState, LogIndex, LogPosition, MemberId,
 /// the loss of any message, and acknowledgements are cumulative.
 const HELD_COUNT_MAX: usize = 1024;
 
-/// One write to the WAL. The caller carries out its parts in the order of the fields, and reports it only
-/// when all of them are durable.
+/// One write to the WAL. The caller reports it only when all of its parts are durable.
 ///
-/// If the write spans several WAL blocks, each block must carry `hard_state` or follow a block that does. An
-/// entry must never be durable without the term in which it was accepted.
+/// A crash may leave only the first parts, so `snapshot` and `truncate_from` are written first, and then `hard_state`. The
+/// commit index does not apply to the entries that they discard. The other parts follow, because an entry must never be
+/// durable without the term in which it was accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
     /// The value to pass to [`Raft::persisted`](crate::Raft::persisted) once this write and all earlier ones

@@ -62,6 +62,18 @@ impl RaftLog {
             append.position,
             self.position
         );
+        if let Some(snapshot) = &append.snapshot {
+            let mark = EntryId { index: snapshot.index.0, term: snapshot.term.0 };
+            self.wal.push_snapshot_mark(position, mark);
+        }
+        let mut truncate_from = append.truncate_from;
+        seeded!(ForgetTruncation, truncate_from = None);
+        if let Some(from) = truncate_from {
+            let keep = from.prev();
+            let term = raft.term_at(keep).expect("the entry before a truncation point is in the Raft log");
+            self.wal.push_truncate(position, EntryId { index: keep.0, term: term.0 });
+        }
+        // The commit index may cover the indexes of discarded entries, so no earlier block may carry it.
         let mut hard_state = wal::HardState {
             term: append.hard_state.term.0,
             vote: append.hard_state.vote,
@@ -80,17 +92,6 @@ impl RaftLog {
         } else {
             // The commit index is only a hint, so it does not need a write of its own.
             self.wal.record_commit(hard_state.commit);
-        }
-        if let Some(snapshot) = &append.snapshot {
-            let mark = EntryId { index: snapshot.index.0, term: snapshot.term.0 };
-            self.wal.push_snapshot_mark(position, mark);
-        }
-        let mut truncate_from = append.truncate_from;
-        seeded!(ForgetTruncation, truncate_from = None);
-        if let Some(from) = truncate_from {
-            let keep = from.prev();
-            let term = raft.term_at(keep).expect("the entry before a truncation point is in the Raft log");
-            self.wal.push_truncate(position, EntryId { index: keep.0, term: term.0 });
         }
         let entries: Vec<wal::Entry> = append.entries.into_iter().map(wal_entry).collect();
         debug_assert!(
@@ -146,4 +147,57 @@ fn wal_entry(entry: raft::Entry) -> wal::Entry {
         raft::EntryKind::ConfChange => checkpoint_meta::CONF_CHANGE,
     };
     wal::Entry { term: entry.term.0, index: entry.index.0, kind, data: entry.data }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::{HardState, Restored};
+    use storage::disk::Disk;
+    use storage::disk::mem::MemDisk;
+    use storage::wal::recover::Voters;
+
+    use super::*;
+
+    /// A new leader replaces entry 2 and commits its own, while a full block is waiting to be written.
+    #[test]
+    fn replaced_entry_is_never_recovered_as_committed() {
+        let identity = wal::Identity { cluster: 1, member: MemberId(1) };
+        let config = wal::Config::default();
+        let recover = |disk: &mut MemDisk| wal::recover(disk, identity, EntryId::default(), Voters::Multiple);
+        let entry = |index, term, len| {
+            raft_entry(wal::Entry { term, index, kind: checkpoint_meta::NORMAL, data: vec![0; len].into() })
+                .unwrap()
+        };
+        let append = |position, term, commit, entries| raft::Append {
+            position: LogPosition(position),
+            hard_state: HardState { term: Term(term), vote: None, commit: LogIndex(commit) },
+            snapshot: None,
+            truncate_from: (position > 1).then_some(LogIndex(2)),
+            entries,
+            conf_state: None,
+        };
+        // The member has either learned the new term before, or learns it with the new entry.
+        for earlier_term in [1, 2] {
+            let mut disk = MemDisk::new();
+            let recovered = recover(&mut disk).unwrap();
+            let writer = wal::open(&mut disk, &recovered, config, 1).unwrap();
+            let mut log = RaftLog::new(writer, &recovered.hard_state);
+            let old = append(1, earlier_term, 1, vec![entry(1, 1, 0), entry(2, 1, config.block_bytes_max)]);
+            let restored =
+                Restored { hard_state: old.hard_state, entries: old.entries.clone(), ..Restored::default() };
+            let mut raft = Raft::new(raft::Config::new(identity.member, 1), restored).unwrap();
+            log.append(old, 0, &mut raft);
+            log.append(append(2, 2, 2, vec![entry(2, 2, 0)]), 0, &mut raft);
+
+            let mut states = Vec::new();
+            while let Some((token, op)) = log.wal.poll(true) {
+                log.wal.on_completed(token, disk.run(op)).unwrap();
+                let found = recover(&mut disk.clone()).unwrap();
+                states.push((found.last(), found.hard_state.commit));
+            }
+            states.retain(|(last, _)| last.index == 2);
+            states.dedup();
+            assert_eq!(states, [(EntryId { index: 2, term: 1 }, 1), (EntryId { index: 2, term: 2 }, 2)]);
+        }
+    }
 }

@@ -69,8 +69,8 @@ pub const UNKNOWN_TARGET: EntryId = EntryId { index: u64::MAX, term: u64::MAX };
 pub struct Recovered {
     /// The cluster and member that the WAL belongs to.
     pub identity: Identity,
-    /// The last term and vote that were written. The commit index is clamped to the range from the applied
-    /// entry to the last entry.
+    /// The last term and vote that were written. The commit index is that of the last replayed block, clamped to
+    /// the range from the applied entry to the last entry.
     pub hard_state: HardState,
     /// The last Raft configuration that was written.
     ///
@@ -265,7 +265,7 @@ pub(super) fn recover_with_policy(
         follow(&scan, applied.index);
     let mut replay = Replay::new(applied);
     let applied_block = block_with_applied_entry(&accepted, applied.index);
-    let mut blocks = Vec::new();
+    let (mut blocks, mut commit) = (Vec::new(), 0);
     for block in &accepted {
         replay.set_incarnation(block.header.incarnation);
         match block.body {
@@ -273,6 +273,10 @@ pub(super) fn recover_with_policy(
                 replay_header(disk, block, applied_block == Some(block.header.number), &mut replay)?
             }
             Body::Verified | Body::Loaded(_) => blocks.push(replay_block(disk, block, &mut replay)?),
+        }
+        // After an ignored snapshot mark or a gap, a commit index may refer to entries that have replaced these.
+        if !replay.is_ignoring() {
+            commit = block.header.hard_state.commit;
         }
     }
     let replayed = replay.finish(&mut warnings)?;
@@ -322,7 +326,7 @@ pub(super) fn recover_with_policy(
     if loss && hard_state.term < applied.term {
         hard_state = HardState { term: applied.term, vote: None, ..hard_state };
     }
-    hard_state.commit = hard_state.commit.clamp(applied.index, replayed.last.index);
+    hard_state.commit = commit.clamp(applied.index, replayed.last.index);
     let stopped = newest.is_some_and(|block| block.header.flags & flags::CLEAN_SHUTDOWN != 0);
     if newest.is_some_and(|block| block.header.flags & flags::NO_FSYNC != 0) && !stopped {
         warnings.push(

@@ -66,6 +66,11 @@ impl Replay {
         self.incarnation = incarnation;
     }
 
+    /// Returns whether the replay is past a snapshot mark that never took effect, in the incarnation that wrote it.
+    pub(super) fn is_ignoring(&self) -> bool {
+        self.ignored_incarnation == Some(self.incarnation)
+    }
+
     /// Updates the recovery target from the header flags of the next block.
     pub(super) fn apply_flags(&mut self, header_flags: u32) {
         if header_flags & flags::RECOVERING == 0 {
@@ -107,7 +112,7 @@ impl Replay {
 
     /// Replays one frame. Fails if it is an entry that does not follow the previous one.
     pub(super) fn apply_frame(&mut self, frame: Frame) -> Result<(), ReplayError> {
-        if self.ignored_incarnation == Some(self.incarnation) {
+        if self.is_ignoring() {
             self.dropped_after_mark += u64::from(matches!(frame, Frame::Entry(_)));
             return Ok(());
         }

@@ -636,6 +636,50 @@ fn entries_after_a_snapshot_that_was_never_installed_are_ignored() {
     }
 }
 
+/// Returns a WAL with the entries 1 to 3 of term 1, of which only the first is committed.
+fn world_with_uncommitted_entries() -> World {
+    let mut world = World::new(DSYNC, 9);
+    world.push_entries(&[10, 10, 10]);
+    world.writer.record_commit(1);
+    write_all(&mut world.writer, &mut world.disk);
+    world
+}
+
+/// Regression test for seed 1474 of the simulator's cluster runs. The member applied an entry that a later leader had
+/// replaced.
+#[test]
+fn snapshot_that_was_never_installed_does_not_commit_the_old_entries() {
+    for index in [2, 3, 50] {
+        let mut world = world_with_uncommitted_entries();
+        world.writer.push_snapshot_mark(100, EntryId { index, term: 4 });
+        world.writer.push_hard_state(100, HardState { term: 4, vote: None, commit: index });
+        write_all(&mut world.writer, &mut world.disk);
+        for nonce in [77, 78] {
+            let found = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Multiple).unwrap();
+            let expected = HardState { term: 4, vote: None, commit: 1 };
+            assert_eq!((found.last(), found.hard_state), (EntryId { index: 3, term: 1 }, expected));
+            open(&mut world.disk, &found, config(DSYNC), nonce).unwrap();
+        }
+    }
+}
+
+#[test]
+fn header_after_a_lost_truncation_does_not_commit_the_old_entries() {
+    let mut world = world_with_uncommitted_entries();
+    world.writer.push_truncate(100, EntryId { index: 1, term: 1 });
+    for index in 2..6 {
+        world.writer.push_hard_state(100 + index, HardState { term: 4, vote: None, commit: index - 1 });
+        world.writer.push_entries(100 + index, &[Entry { term: 4, index, kind: 0, data: "new".into() }]);
+        write_all(&mut world.writer, &mut world.disk);
+    }
+    let (file, at, _) =
+        blocks(&mut world).into_iter().find(|(.., header)| header.hard_state.term == 4).unwrap();
+    world.disk.flip_bit(file, at + HEADER_BYTES as u64, 0);
+    let found = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Multiple).unwrap();
+    let expected = HardState { term: 4, vote: None, commit: 1 };
+    assert_eq!((found.last(), found.hard_state), (EntryId { index: 3, term: 1 }, expected));
+}
+
 /// Regression test for seed 488 of the simulator's cluster runs with disk faults. The checkpoint of an
 /// installed snapshot was corrupted and the older checkpoint was used. The entries that the member had
 /// acknowledged after the snapshot were then dropped silently.
