@@ -71,11 +71,12 @@ impl Replay {
         self.ignored_incarnation == Some(self.incarnation)
     }
 
-    /// Updates the recovery target from the header flags of the next block.
+    /// Updates the recovery target from the header flags of the next block. Only head blocks state the target, so it is
+    /// unknown until one has been replayed.
     pub(super) fn apply_flags(&mut self, header_flags: u32) {
         if header_flags & flags::RECOVERING == 0 {
             self.recovery_target = None;
-        } else if header_flags & flags::UNKNOWN_LOSS != 0 {
+        } else if header_flags & flags::UNKNOWN_LOSS != 0 || self.recovery_target.is_none() {
             self.recovery_target = Some(UNKNOWN_TARGET);
         }
     }
@@ -166,6 +167,10 @@ impl Replay {
     fn truncate_after(&mut self, keep: EntryId) {
         let kept = self.entries.partition_point(|entry| entry.index <= keep.index);
         self.entries.truncate(kept);
+        // A snapshot replaced these entries, and its checkpoint has been lost. `finish` reports the gap.
+        if self.entries.last().is_some_and(|entry| entry.index == keep.index && entry.term != keep.term) {
+            self.entries.clear();
+        }
         self.set_last(keep);
     }
 

@@ -220,6 +220,28 @@ fn recovering_status_persists_across_restarts_until_it_is_cleared() {
 }
 
 #[test]
+fn recovering_status_survives_a_gap_after_the_last_head_block() {
+    let mut world = sealed_world(3);
+    let old_blocks = blocks(&mut world);
+    let (file, at, _) = old_blocks[old_blocks.len() / 2];
+    world.disk.flip_bit(file, at + 40, 0);
+    let recovering = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Multiple).unwrap();
+    let mut writer = open(&mut world.disk, &recovering, config(DSYNC), 7).unwrap();
+    let EntryId { index: last, term } = recovering.last();
+    for index in last + 1..last + 5 {
+        writer.push_entries(index, &[Entry { term, index, kind: 0, data: "again".into() }]);
+        write_all(&mut writer, &mut world.disk);
+    }
+    let is_lost =
+        |header: &Header| header.incarnation > recovering.incarnation && header.last_index == last + 2;
+    let (file, at, _) = blocks(&mut world).into_iter().find(|(.., header)| is_lost(header)).unwrap();
+    world.disk.flip_bit(file, at + 40, 0);
+    let found =
+        recover(&mut world.disk, IDENTITY, EntryId { index: last + 2, term }, Voters::Multiple).unwrap();
+    assert_eq!((found.last().index, found.has_unknown_loss()), (last + 4, true));
+}
+
+#[test]
 fn crash_during_startup_preserves_the_recovering_status() {
     let mut world = sealed_world(10);
     let blocks = blocks(&mut world);
@@ -636,12 +658,11 @@ fn entries_after_a_snapshot_that_was_never_installed_are_ignored() {
     }
 }
 
-/// Returns a WAL with the entries 1 to 3 of term 1, of which only the first is committed.
+/// Returns a WAL that is about to write the entries 1 to 3 of term 1, of which only the first is committed.
 fn world_with_uncommitted_entries() -> World {
     let mut world = World::new(DSYNC, 9);
     world.push_entries(&[10, 10, 10]);
     world.writer.record_commit(1);
-    write_all(&mut world.writer, &mut world.disk);
     world
 }
 
@@ -666,6 +687,7 @@ fn snapshot_that_was_never_installed_does_not_commit_the_old_entries() {
 #[test]
 fn header_after_a_lost_truncation_does_not_commit_the_old_entries() {
     let mut world = world_with_uncommitted_entries();
+    write_all(&mut world.writer, &mut world.disk);
     world.writer.push_truncate(100, EntryId { index: 1, term: 1 });
     for index in 2..6 {
         world.writer.push_hard_state(100 + index, HardState { term: 4, vote: None, commit: index - 1 });
@@ -705,6 +727,20 @@ fn wal_that_continues_from_a_lost_snapshot_is_rejected() {
             let error = recover(&mut world.disk, IDENTITY, applied, voters).unwrap_err();
             assert_eq!(error, RecoverError::Gap { last_available: 3, last });
         }
+    }
+}
+
+#[test]
+fn old_entries_do_not_stand_in_for_a_lost_snapshot() {
+    for index in [2, 3] {
+        let (mut world, mark) = (world_with_uncommitted_entries(), EntryId { index, term: 4 });
+        world.writer.push_snapshot_mark(100, mark);
+        write_all(&mut world.writer, &mut world.disk);
+        let installed = recover(&mut world.disk, IDENTITY, mark, Voters::Multiple).unwrap();
+        open(&mut world.disk, &installed, config(DSYNC), 77).unwrap();
+        let error =
+            recover(&mut world.disk, IDENTITY, EntryId { index: 1, term: 1 }, Voters::Multiple).unwrap_err();
+        assert_eq!(error, RecoverError::Gap { last_available: 1, last: index });
     }
 }
 

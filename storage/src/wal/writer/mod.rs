@@ -243,6 +243,8 @@ impl Writer {
     /// incarnation wrote after it. Nothing pushed after the mark may therefore be acknowledged until a
     /// checkpoint of the installed snapshot is durable.
     pub fn push_snapshot_mark(&mut self, position: u64, mark: EntryId) {
+        // Recovery may ignore the commit index of the mark's block, so earlier entries need a header of their own.
+        self.close_open_block();
         self.last = mark;
         let block = self.block_for_frame(FRAME_HEADER_BYTES);
         block.first_index = mark.index + 1;
