@@ -7,7 +7,8 @@
 //! the clients take turns.
 //!
 //! The calls of a slow connection also wait in line for its room. Whenever there is room, foreground work overtakes
-//! all other calls in that line but the first, so a flood of small responses cannot stop a watch, a list or a snapshot.
+//! all other calls in that line but the first, so it cannot stop a watch, a list or a snapshot. Only the tiny responses
+//! that `can_send_unchunked` always admits bypass the line.
 
 use std::collections::VecDeque;
 

@@ -481,16 +481,22 @@ fn scans_take_turns_by_client_and_not_by_call() {
     });
 }
 
+/// Returns a node with 4 MB of values, and a client whose responses are limited only by the window of its connection.
+/// The test must open that window.
+fn node_with_slow_client() -> (Node, usize) {
+    let mut node = Node::new();
+    let writer = node.connect(WINDOW);
+    fill(&mut node, writer, 400, 10_000);
+    let client = node.connect(1 << 30);
+    node.set_window_updates(client, false);
+    (node, client)
+}
+
 #[test]
 fn lists_and_a_snapshot_share_a_slow_connection_and_let_small_responses_pass() {
     for step in [16 << 10, 50 << 10, 200 << 10] {
         on_both_threads(|| {
-            let mut node = Node::new();
-            let writer = node.connect(WINDOW);
-            fill(&mut node, writer, 400, 10_000);
-            // Only the window of the connection limits the responses.
-            let client = node.connect(1 << 30);
-            node.set_window_updates(client, false);
+            let (mut node, client) = node_with_slow_client();
             let [first, second] = [(); 2].map(|()| node.send(client, RANGE, &range("k", "l")));
             let snapshot = node.send(client, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
             for _ in 0..(3 << 20) / step {
@@ -514,12 +520,7 @@ fn lists_and_a_snapshot_share_a_slow_connection_and_let_small_responses_pass() {
 fn small_responses_that_saturate_a_connection_do_not_stop_a_watch_a_list_or_a_snapshot() {
     for step in [16 << 10, 50 << 10, 200 << 10] {
         on_both_threads(|| {
-            let mut node = Node::new();
-            let writer = node.connect(WINDOW);
-            fill(&mut node, writer, 400, 10_000);
-            // Only the window of the connection limits the responses.
-            let client = node.connect(1 << 30);
-            node.set_window_updates(client, false);
+            let (mut node, client) = node_with_slow_client();
             let watch = node.open_stream(client, WATCH, &[]);
             let replay = pb::WatchCreateRequest {
                 key: "k".into(),
