@@ -1,14 +1,17 @@
 //! Measures what five kinds of client see when one of three members has a fault, for Kontiki and for etcd.
 //!
-//! This module schedules the tries and writes the report. `single_try` runs one of them, and `table` checks the
-//! targets. The faults are in [`kontiki_tests::harness::outage`], and the clients are in `tests/clients/go/outage`.
+//! This module schedules the tries and writes the report. `single_try` runs one of them, and `table` and `watches`
+//! check the targets. The faults are in [`kontiki_tests::harness::outage`], and the clients are in
+//! `tests/clients/go/outage`.
 //!
 //! Each try runs in a child process with its own namespaces. All clusters have the same addresses, and the
 //! harness finds the certificates for an address in a table that belongs to the process.
 
+mod program;
 mod row;
 mod single_try;
 mod table;
+mod watches;
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -24,8 +27,11 @@ use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
 
 use crate::report::{Report, describe_setup};
-use row::{Client, Column, Figures, LIGHT_INTERVAL, Row, parse_numbers};
-use table::{Contender, Table};
+use program::Program;
+use row::{Client, Column, Contender, LIGHT_INTERVAL, Row};
+use single_try::Outcome;
+use table::Table;
+use watches::{WatchFailure, WatchTable};
 
 /// The time between the starts of the first tries, so that their clusters do not all start at once.
 const STAGGER: Duration = Duration::from_secs(3);
@@ -81,9 +87,7 @@ pub(crate) fn run_as_child(subject: &Binary, options: &Options) -> Option<Result
             duration: Duration::from_secs(options.fault_seconds),
             value_bytes: options.value_bytes,
         };
-        for figures in single_try::run(&binary, options.selected_rows()?[0], load)? {
-            println!("{}", figures.0.map(|value| value.to_string()).join(" "));
-        }
+        single_try::run(&binary, options.selected_rows()?[0], load)?.print();
         Ok(())
     };
     options.single_try.map(measure)
@@ -93,7 +97,8 @@ pub(crate) fn run_as_child(subject: &Binary, options: &Options) -> Option<Result
 pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut Report) -> Result<()> {
     let rows = options.selected_rows()?;
     let mut text = introduction(subject, options)?;
-    single_try::build_client()?;
+    program::REQUESTS.build()?;
+    program::WATCHES.into_iter().try_for_each(Program::build)?;
     let logs = scratch_root().join("outages");
     fs::create_dir_all(&logs)?;
     println!("  The log of each try is in {}.", logs.display());
@@ -110,6 +115,8 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
         interval: client.interval(Duration::from_millis(options.interval_ms)),
         tries: Vec::new(),
     });
+    let mut watches =
+        WatchFailure::ALL.map(|failure| WatchTable { failure, rows: rows.clone(), tries: Vec::new() });
     let (next, (sender, outcomes)) = (AtomicUsize::new(0), mpsc::channel());
     thread::scope(|scope| {
         for job in 0..options.jobs {
@@ -118,22 +125,27 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
                 thread::sleep(STAGGER * job);
                 while let Some(&(row, contender, number)) = queue.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let name = format!("{row}-{contender:?}-{number}").to_lowercase();
-                    let figures =
+                    let outcome =
                         run_child(subject, options, row, contender, &logs.join(format!("{name}.log")));
-                    sender.send((name, row, contender, figures)).expect("the receiver outlives the jobs");
+                    sender.send((name, row, contender, outcome)).expect("the receiver outlives the jobs");
                 }
             });
         }
         drop(sender);
-        for (name, row, contender, figures) in outcomes {
-            match figures {
-                Ok(figures) => {
+        for (name, row, contender, outcome) in outcomes {
+            match outcome {
+                Ok(outcome) => {
                     println!("  {name}");
-                    for (table, figures) in tables.iter_mut().zip(figures) {
+                    for (table, figures) in tables.iter_mut().zip(outcome.clients) {
                         let cell = |column: Column| format!("{:>10}", column.format(figures.get(column)));
                         let cells: String = table.client.columns().map(cell).collect();
                         println!("    {:26}{cells}", table.client.title());
                         table.tries.push((row, contender, figures));
+                    }
+                    for (table, counts) in watches.iter_mut().zip(outcome.watches) {
+                        let cells = counts.map(|count| format!("{count:>10}")).concat();
+                        println!("    {:26}{cells}", table.failure.title());
+                        table.tries.push((row, contender, counts));
                     }
                 }
                 Err(error) => {
@@ -144,9 +156,9 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
         }
     });
 
-    text += &table::to_markdown(&tables);
+    text += &table::to_markdown(&tables, &watches);
     println!("\n{text}");
-    tables.iter().flat_map(Table::misses).for_each(|miss| report.miss(&miss));
+    table::all_misses(&tables, &watches).for_each(|miss| report.miss(&miss));
     fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
 }
 
@@ -157,7 +169,7 @@ fn run_child(
     row: Row,
     contender: Contender,
     log: &Path,
-) -> Result<Vec<Figures>> {
+) -> Result<Outcome> {
     let output = Command::new(std::env::current_exe()?)
         .arg(format!("--single-try={contender:?}").to_lowercase())
         .args([format!("--rows={row}"), format!("--interval-ms={}", options.interval_ms)])
@@ -170,7 +182,7 @@ fn run_child(
         .process_group(0)
         .output()?;
     ensure!(output.status.success(), "a try has failed; the reason is at the end of {}", log.display());
-    String::from_utf8_lossy(&output.stdout).lines().map(|line| parse_numbers(line).map(Figures)).collect()
+    Outcome::parse(&String::from_utf8_lossy(&output.stdout))
 }
 
 /// Returns the title of the report, and the description of the setup.

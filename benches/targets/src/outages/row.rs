@@ -12,6 +12,13 @@ pub(super) const NEVER: u64 = u64::MAX / 2;
 /// The time between two writes, and between two reads, of every client but [`Client::AllEndpoints`].
 pub(super) const LIGHT_INTERVAL: Duration = Duration::from_millis(200);
 
+/// One of the two servers that are compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Contender {
+    Kontiki,
+    Etcd,
+}
+
 /// A fault, and the role that the faulty member has when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Row {

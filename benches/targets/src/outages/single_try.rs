@@ -1,8 +1,6 @@
 //! One try: a new cluster, the clients, one fault and its repair.
 
-use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -10,10 +8,13 @@ use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::disk::Disk;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::outage::{Fault, Injection};
-use kontiki_tests::harness::scratch::{Scratch, workspace};
+use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
 
+use super::program::{self, RunningProgram};
 use super::row::{Client, Figures, LIGHT_INTERVAL, NEVER, Row, parse_numbers};
+use super::table::GAP_MAX;
+use super::watches::{GROUP_SIZE, WatchCounts, WatchFailure};
 
 const MEMBERS: usize = 3;
 /// The port at which each member serves `/readyz` without TLS, as under kubeadm.
@@ -31,23 +32,39 @@ pub(super) struct Load {
     pub(super) value_bytes: u32,
 }
 
-/// Builds the Go client. Go caches the build, so repeated calls are cheap.
-pub(super) fn build_client() -> Result<()> {
-    let mut command = Command::new("go");
-    command.current_dir(workspace().join("tests/clients/go")).env("CGO_ENABLED", "0");
-    command.args(["build", "-trimpath", "-o"]).arg(client_path()).arg("./outage");
-    let status = command.status().context("cannot run Go (see https://go.dev/dl)")?;
-    ensure!(status.success(), "cannot build the Go client");
-    Ok(())
+/// Everything that one try yields.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    /// The figures of each of [`Client::ALL`].
+    pub(super) clients: Vec<Figures>,
+    /// The counts for each of [`WatchFailure::ALL`].
+    pub(super) watches: [WatchCounts; WatchFailure::ALL.len()],
 }
 
-fn client_path() -> PathBuf {
-    workspace().join("target/clients/outage")
+impl Outcome {
+    /// Prints the outcome for the parent process.
+    pub(super) fn print(&self) {
+        for counts in self.watches {
+            println!("{}", counts.map(|count| count.to_string()).join(" "));
+        }
+        for figures in &self.clients {
+            println!("{}", figures.0.map(|value| value.to_string()).join(" "));
+        }
+    }
+
+    /// Parses the output of [`Outcome::print`].
+    pub(super) fn parse(text: &str) -> Result<Outcome> {
+        let mut lines = text.lines();
+        let ended = parse_numbers(lines.next().unwrap_or_default())?;
+        let silent = parse_numbers(lines.next().unwrap_or_default())?;
+        let clients = lines.map(|line| parse_numbers(line).map(Figures)).collect::<Result<_>>()?;
+        Ok(Outcome { clients, watches: [ended, silent] })
+    }
 }
 
-/// Measures `row` once, and returns the figures of each of [`Client::ALL`]. The calling thread stays in new
-/// namespaces. The logs of the client and the members go to the standard error.
-pub(super) fn run(binary: &Binary, row: Row, load: Load) -> Result<Vec<Figures>> {
+/// Measures `row` once. The calling thread stays in new namespaces. The logs of the clients and the members go to the
+/// standard error.
+pub(super) fn run(binary: &Binary, row: Row, load: Load) -> Result<Outcome> {
     let network = Network::bridge()?;
     let scratch = Scratch::new("outage")?;
     let disks = (0..MEMBERS).map(|number| Disk::mount(&scratch.path().join(format!("m{number}"))));
@@ -58,11 +75,11 @@ pub(super) fn run(binary: &Binary, row: Row, load: Load) -> Result<Vec<Figures>>
         binary.flags.insert(0, "--kontiki-threads=3".to_owned());
     }
     let mut cluster = Cluster::start_with_tls(&binary, network, scratch.path(), MEMBERS)?;
-    let figures = measure(&mut cluster, &disks, scratch.path(), row, load);
+    let outcome = measure(&mut cluster, &disks, scratch.path(), row, load);
     for member in cluster.members() {
         eprintln!("The log of {}:\n{}", member.name, member.log().join("\n"));
     }
-    figures
+    outcome
 }
 
 fn measure(
@@ -71,7 +88,7 @@ fn measure(
     certificates: &Path,
     row: Row,
     load: Load,
-) -> Result<Vec<Figures>> {
+) -> Result<Outcome> {
     cluster.wait_applied(0)?;
     let leader = cluster.wait_leader()?;
     let victim = if row.is_on_leader { leader } else { (leader + 1) % MEMBERS };
@@ -80,26 +97,25 @@ fn measure(
 
     let mut endpoints: Vec<_> = cluster.clients().iter().map(ToString::to_string).collect();
     endpoints.rotate_left(victim);
-    // The client exits by itself after the measurement, or when it finds its input closed.
-    let mut client = Command::new(client_path())
-        .args([format!("-endpoints={}", endpoints.join(",")), format!("-metrics-port={METRICS_PORT}")])
-        .args([format!("-interval={:?}", load.interval), format!("-light-interval={LIGHT_INTERVAL:?}")])
-        .args([format!("-duration={:?}", load.duration), format!("-recovery-timeout={RECOVERY_TIMEOUT:?}")])
-        .arg(format!("-value-bytes={}", load.value_bytes))
-        .arg("-certificates")
-        .arg(certificates)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("cannot start the Go client")?;
-    let mut lines = BufReader::new(client.stdout.take().expect("stdout is piped")).lines();
-    lines.next().context("the Go client has failed before the fault")??;
+    let flags = [
+        format!("-metrics-port={METRICS_PORT}"),
+        format!("-interval={:?}", load.interval),
+        format!("-light-interval={LIGHT_INTERVAL:?}"),
+        format!("-duration={:?}", load.duration),
+        format!("-recovery-timeout={RECOVERY_TIMEOUT:?}"),
+        format!("-value-bytes={}", load.value_bytes),
+    ];
+    let mut client = program::REQUESTS.start(&endpoints, certificates, &flags)?;
+    // The watches are opened during the warm-up of the other clients.
+    let mut watchers = start_watchers(&endpoints, certificates)?;
+    client.read_line()?;
     ensure!(cluster.leader() == Some(leader), "the leader has changed before the fault");
     let witness = (victim + 1) % MEMBERS;
     let term_before = term_of(cluster, witness)?;
-    writeln!(client.stdin.as_mut().expect("stdin is piped"))?;
+    client.advance()?;
     injection.start(cluster, &disks[victim])?;
-    let result = lines.next().context("the Go client has failed during the fault")??;
+    let result = client.read_line()?;
+    let silent = next_watch_counts(&mut watchers)?;
     injection.verify(cluster).context("the fault did not take effect")?;
 
     let [events, passes_after, fails_after, serves] = parse_numbers(&result)?;
@@ -117,10 +133,10 @@ fn measure(
     if cluster.members()[victim].process().is_some_and(|process| !process.is_running()) {
         cluster.launch(victim)?;
     }
-    writeln!(client.stdin.as_mut().expect("stdin is piped"))?;
+    client.advance()?;
     let mut figures = Vec::new();
     for _ in Client::ALL {
-        let line = lines.next().context("the Go client has failed after the fault")??;
+        let line = client.read_line()?;
         let [writes, reads, failed, lost_leases, recovery] = parse_numbers(&line)?;
         let recovery = or_never(recovery, RECOVERY_TIMEOUT);
         figures.push(Figures([
@@ -135,7 +151,32 @@ fn measure(
         ]));
     }
     client.wait()?;
-    Ok(figures)
+    let ended = next_watch_counts(&mut watchers)?;
+    watchers.into_iter().try_for_each(RunningProgram::wait)?;
+    Ok(Outcome { clients: figures, watches: [ended, silent] })
+}
+
+/// Starts the programs that count watches, and waits until their watches are open.
+fn start_watchers(endpoints: &[String], certificates: &Path) -> Result<Vec<RunningProgram>> {
+    let flags = [format!("-group-size={GROUP_SIZE}"), format!("-delay-max={GAP_MAX:?}")];
+    let mut watchers = Vec::new();
+    for program in program::WATCHES {
+        watchers.push(program.start(endpoints, certificates, &flags)?);
+    }
+    for watcher in &mut watchers {
+        watcher.read_line()?;
+    }
+    Ok(watchers)
+}
+
+/// Returns the numbers of silent watches on the first call, and of those that have ended for good on the second.
+fn next_watch_counts(watchers: &mut [RunningProgram]) -> Result<WatchCounts> {
+    let mut lines = Vec::new();
+    for watcher in watchers {
+        watcher.advance()?;
+        lines.push(watcher.read_line()?);
+    }
+    parse_numbers(&lines.join(" "))
 }
 
 /// Returns `micros`, or [`NEVER`] if that is the whole time of the observation.

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use clap::ValueEnum;
-
 use kontiki_tests::harness::outage::Fault;
 
-use super::row::{Client, Column, Figures, Row};
+use super::row::{Client, Column, Contender, Figures, Row};
+use super::watches::{GROUP_SIZE, WatchTable};
 
 /// The longest gap that Kontiki may have in any try, which is five default election timeouts.
-const GAP_MAX: Duration = Duration::from_secs(5);
+pub(super) const GAP_MAX: Duration = Duration::from_secs(5);
 /// The amount by which Kontiki's median may exceed etcd's worst try. Election timeouts are random, and a few
 /// tries do not show their whole range. For failed requests, it stands for the requests of that time.
 const NOISE: Duration = Duration::from_millis(250);
@@ -20,13 +19,6 @@ const RECONNECT_NOISE: Duration = Duration::from_secs(1);
 const FAILOVER_SPEEDUP_MIN: u64 = 20;
 /// The longest median gap in writes while the leader stops gracefully.
 const STOP_GAP_MAX: Duration = Duration::from_millis(37);
-
-/// One of the two servers that are compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Contender {
-    Kontiki,
-    Etcd,
-}
 
 /// The figures of one client in the tries that have been completed.
 #[derive(Debug)]
@@ -40,7 +32,7 @@ pub(super) struct Table {
 
 impl Table {
     /// Returns a sentence for each figure of Kontiki that misses a target.
-    pub(super) fn misses(&self) -> Vec<String> {
+    fn misses(&self) -> Vec<String> {
         let mut misses = Vec::new();
         for (&row, column) in
             self.rows.iter().flat_map(|row| self.client.columns().map(move |column| (row, column)))
@@ -131,8 +123,14 @@ impl Table {
     }
 }
 
-/// Returns the medians and the ranges of all clients, and the explanations of the faults and targets.
-pub(super) fn to_markdown(tables: &[Table; Client::ALL.len()]) -> String {
+/// Returns a sentence for each missed target.
+pub(super) fn all_misses(tables: &[Table], watches: &[WatchTable]) -> impl Iterator<Item = String> {
+    tables.iter().flat_map(Table::misses).chain(watches.iter().flat_map(WatchTable::misses))
+}
+
+/// Returns the medians and the ranges of all clients, the counts of watches, and the explanations of the faults and
+/// targets.
+pub(super) fn to_markdown(tables: &[Table; Client::ALL.len()], watches: &[WatchTable]) -> String {
     let format_all = |summarize: fn(Column, &[u64]) -> Option<String>| {
         tables.each_ref().map(|table| table.format(summarize)).join("\n")
     };
@@ -144,14 +142,18 @@ pub(super) fn to_markdown(tables: &[Table; Client::ALL.len()]) -> String {
     let describe = |row: &Row| format!("| `{}` | {} |\n", row.fault_name(), row.fault.description());
     let mut faults: Vec<_> = tables[0].rows.iter().map(describe).collect();
     faults.dedup();
-    let misses: String = tables.iter().flat_map(Table::misses).map(|miss| format!("- {miss}\n")).collect();
+    let watch_counts = watches.iter().map(WatchTable::format).collect::<Vec<_>>().join("\n");
+    let misses: String = all_misses(tables, watches).map(|miss| format!("- {miss}\n")).collect();
     let verdict = if misses.is_empty() {
         "All targets were met.\n".to_owned()
     } else {
         format!("These figures miss a target:\n\n{misses}")
     };
     format!(
-        "## Medians\n\nEach client has a table, and each cell shows Kontiki / etcd.\n\n{medians}\n## Targets\n\n\
+        "## Medians\n\nEach client has a table, and each cell shows Kontiki / etcd.\n\n{medians}\n## Watches\n\n\
+         Each column is a group of {GROUP_SIZE} watches, and each cell shows the worst try of Kontiki / etcd. The \
+         first four groups use the current Go client, and the others use clientv3 3.5.\n\n\
+         {watch_counts}\n## Targets\n\n\
          The first three targets apply to the client with all endpoints.\n\n\
          1. No gap of Kontiki exceeds {GAP_MAX:?} in any try, unless the member is paused.\n\
          2. No median of Kontiki exceeds etcd's worst try by more than {NOISE:?} ({RECONNECT_NOISE:?} for recovery) or \
@@ -161,7 +163,9 @@ pub(super) fn to_markdown(tables: &[Table; Client::ALL.len()]) -> String {
          4. The restart of a proxy causes no election in any try.\n\
          5. With a faulty disk or dropped packets, no median of another client exceeds etcd's worst try by more than \
          {RECONNECT_NOISE:?} or {} requests, or by a lease.\n\
-         6. While a follower's disk hangs, no client has a failed request or loses its lease in any try.\n\n\
+         6. While a follower's disk hangs, no client has a failed request or loses its lease in any try.\n\
+         7. In no try and no group do more watches end for good, or stay silent, than in etcd's worst try. A watch \
+         whose only member was stopped may be silent.\n\n\
          {verdict}\n## Best and worst tries\n\n{ranges}\n## Faults\n\n| Fault | Method |\n|---|---|\n{}",
         tables[0].noise(Column::FailedRequests),
         tables[1].noise(Column::FailedRequests),
