@@ -459,6 +459,17 @@ fn error_in_the_middle_of_a_message_resets_the_stream() {
 }
 
 #[test]
+fn deadline_in_the_middle_of_a_message_cancels_the_stream() {
+    let mut client = Client::new();
+    let bytes = client.call(1, "/t.T/Big", &[("grpc-timeout", "50m")], &(1u32 << 20).to_be_bytes());
+    client.feed(&bytes);
+    client.transcript();
+    client.wait(Duration::from_millis(50));
+    client.expect(&["! cancelled 1", "< reset 1 code 8"]);
+    assert_eq!(client.server.memory_bytes(), 0);
+}
+
+#[test]
 fn large_request_never_waits_for_a_window() {
     let mut client = Client::new();
     let message = vec![b'u'; 2_000_000];

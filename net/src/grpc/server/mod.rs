@@ -332,8 +332,9 @@ impl Server {
         call.end(status.code, &self.stats);
         if call.message_left > 0 {
             // Trailers would truncate the message, which a client could mistake for success or report as a
-            // confusing error.
-            self.http.reset(id.0, Reason::InternalError);
+            // confusing error. A client whose deadline has passed reports `CANCEL` as a timeout.
+            let is_timeout = status.code == Code::DeadlineExceeded;
+            self.http.reset(id.0, if is_timeout { Reason::Cancel } else { Reason::InternalError });
         } else if call.headers_sent {
             self.http.finish(id.0, &trailers(status, &percent_encoded(&status.message)));
         } else {
