@@ -4,15 +4,17 @@
 //! A peer's own opinion of the leader is not enough, because it may name the member that has just stopped, or a
 //! leader that has just lost its quorum. Each peer is therefore asked for a linearizable read.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
-use std::{io, slice, thread};
+use std::{io, iter, slice, thread};
 
 use engine::types::{Member, MemberId};
 use net::gocompat::url::Url;
 
 use super::addresses::{Resolve, resolve_with_system, same_addresses};
+use super::error::PeerRequestError;
 use super::remote::{PeerClient, RemoteCluster, http_get};
 use crate::config::Config;
 use crate::telemetry::logging::Logger;
@@ -21,8 +23,22 @@ use crate::tls::TlsConfigs;
 /// How long the peers have to confirm a leader. They may be starting too, or be in an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long the peers have if all of them refuse every connection. A peer that starts together with this member listens
+/// by then. Recovery scripts stop a forced member after a few seconds, so it must not wait longer than necessary.
+const REFUSED_TIMEOUT: Duration = Duration::from_millis(2500);
+
 /// The delay before a peer that has confirmed no leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The result of asking one peer.
+#[derive(Debug)]
+enum Finding {
+    /// The peer at this URL is part of a working cluster with this member.
+    Working(Url),
+    /// The peer has refused every connection for [`REFUSED_TIMEOUT`]. It is still asked, because it may yet start and
+    /// form a quorum with a peer that runs.
+    Absent,
+}
 
 /// A member that is about to force a new cluster.
 #[derive(Clone, Debug)]
@@ -52,24 +68,29 @@ impl ForcedMember {
         tls: Option<&TlsConfigs>,
         log: &Logger,
     ) -> io::Result<Option<Url>> {
-        let ((sender, receiver), deadline) = (mpsc::channel(), Instant::now() + TIMEOUT);
-        for url in peers.iter().flat_map(|url| Url::parse(url)) {
+        let (sender, receiver) = mpsc::channel();
+        let started_at = Instant::now();
+        let urls: Vec<Url> = peers.iter().flat_map(|url| Url::parse(url)).collect();
+        let url_count = urls.len();
+        for url in urls {
             log.info(
                 "asking a member before --force-new-cluster removes it",
                 &[("address", &url.to_string())],
             );
             let (local, tls, sender) = (self.clone(), tls.cloned(), sender.clone());
             let resolve = |host: &str| resolve_with_system(host, Instant::now());
-            // A thread that outlasts the deadline is left to end by itself.
+            // A thread that outlasts this call is left to end by itself.
             thread::Builder::new().name("ask-peer".to_owned()).spawn(move || {
-                let remote = wait_for_leader(&url, tls.as_ref(), deadline);
+                let remote =
+                    wait_for_leader(&url, tls.as_ref(), started_at, || _ = sender.send(Finding::Absent));
                 if remote.is_some_and(|remote| local.is_listed_by(&remote, &resolve)) {
-                    _ = sender.send(url);
+                    _ = sender.send(Finding::Working(url));
                 }
             })?;
         }
         drop(sender);
-        Ok(receiver.recv_timeout(TIMEOUT).ok())
+        let next_finding = || receiver.recv_timeout(TIMEOUT.saturating_sub(started_at.elapsed())).ok();
+        Ok(first_working(iter::from_fn(next_finding), url_count))
     }
 
     /// Returns whether `remote` is this member's cluster, and expects a member at a URL of this process.
@@ -87,21 +108,59 @@ impl ForcedMember {
     }
 }
 
-/// Returns the cluster of the peer at `url` as soon as it has a leader, or `None` if it has none before `deadline`.
-fn wait_for_leader(url: &Url, tls: Option<&TlsConfigs>, deadline: Instant) -> Option<RemoteCluster> {
-    let http_get = |url: &Url, path: &str, timeout| http_get(url, path, timeout, tls);
-    loop {
-        let timeout = deadline.checked_duration_since(Instant::now())?;
-        match (PeerClient { http_get: &http_get, timeout, log: None }).cluster_with_leader(url) {
-            Some(remote) => return Some(remote),
-            None => thread::sleep(RETRY_INTERVAL),
+/// Returns the first working peer in `findings`. It stops waiting for one when all `url_count` peers are absent.
+fn first_working(mut findings: impl Iterator<Item = Finding>, url_count: usize) -> Option<Url> {
+    let mut absent_count = 0;
+    while absent_count < url_count {
+        match findings.next()? {
+            Finding::Working(url) => return Some(url),
+            Finding::Absent => absent_count += 1,
         }
     }
+    None
+}
+
+/// Returns the cluster of the peer at `url` as soon as it has a leader, or `None` if it has none within [`TIMEOUT`].
+/// Calls `on_absent` once if the peer turns out to be [absent](Finding::Absent).
+fn wait_for_leader(
+    url: &Url,
+    tls: Option<&TlsConfigs>,
+    started_at: Instant,
+    on_absent: impl Fn(),
+) -> Option<RemoteCluster> {
+    let may_report_absence = Cell::new(true);
+    let http_get = |url: &Url, path: &str, timeout| {
+        let response = http_get(url, path, timeout, tls);
+        if !response.as_ref().is_err_and(is_refusal) {
+            may_report_absence.set(false);
+        }
+        response
+    };
+    loop {
+        let timeout = TIMEOUT.checked_sub(started_at.elapsed())?;
+        let client = PeerClient { http_get: &http_get, timeout, log: None };
+        if let Some(remote) = client.cluster_with_leader(url) {
+            return Some(remote);
+        }
+        if may_report_absence.get() && started_at.elapsed() >= REFUSED_TIMEOUT {
+            may_report_absence.set(false);
+            on_absent();
+        }
+        thread::sleep(RETRY_INTERVAL);
+    }
+}
+
+/// Returns whether `error` proves that nothing listens at a peer's address. A Unix socket may then have no file.
+fn is_refusal(error: &PeerRequestError) -> bool {
+    let PeerRequestError::Request(client::Error::Connect(error)) = error else { return false };
+    // The error of a failed lookup does not come from a system call.
+    error.raw_os_error().is_some()
+        && matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
+    use std::net::{IpAddr, TcpListener};
 
     use super::*;
 
@@ -129,5 +188,25 @@ mod tests {
                 RemoteCluster { id: cluster_id, members, reported_by: own.clone(), is_kontiki: true };
             assert_eq!(local.is_listed_by(&remote, &resolve), is_listed, "{remote:?}");
         }
+    }
+
+    #[test]
+    fn wait_ends_early_only_if_all_peers_are_absent() {
+        let url = Url::parse("http://10.0.0.1:2380").unwrap();
+        let findings = || [Finding::Absent, Finding::Absent, Finding::Working(url.clone())].into_iter();
+        assert_eq!(first_working(findings(), 2), None);
+        assert_eq!(first_working(findings(), 3), Some(url.clone()));
+        assert_eq!(first_working(findings().take(2), 3), None);
+    }
+
+    #[test]
+    fn only_an_address_without_a_listener_refuses() {
+        let refuses = |url: &str, timeout| {
+            is_refusal(&http_get(&Url::parse(url).unwrap(), "/", timeout, None).err().unwrap())
+        };
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(!refuses(&format!("http://{}", silent.local_addr().unwrap()), RETRY_INTERVAL));
+        assert!(refuses("http://127.0.0.1:0", TIMEOUT));
+        assert!(refuses("unix://missing:0", TIMEOUT));
     }
 }
