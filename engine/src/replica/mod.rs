@@ -323,6 +323,10 @@ impl Replica {
         let SharedState { config, raft, .. } = &self.shared;
         let mut applied_term = self.published().term;
         seeded!(ReportCurrentTerm, applied_term = raft.term().0);
+        // An initial member whose directory has been emptied cannot tell that it is not new.
+        let is_unused = self.members().attributes().founding.is_none()
+            && !self.integrity.is_verifying_import()
+            && !raft.is_from_leader(raft.last_index());
         MemberStatus {
             cluster: config.cluster,
             member: config.member,
@@ -332,7 +336,7 @@ impl Replica {
             is_repairing: self.mode().is_quarantined()
                 || (self.integrity.is_verifying_repair() && !raft.is_recovering()),
             is_unverified: self.integrity.is_verifying_import(),
-            lacks_data: raft.is_recovering() || self.members().is_empty(),
+            lacks_data: raft.is_recovering() || self.members().is_empty() || is_unused,
             startup: self.shared.startup,
             is_auth_changing: self.is_auth_changing(),
             shedding: self.health.shedding(),

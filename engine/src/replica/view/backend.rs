@@ -51,7 +51,7 @@ pub struct MemberStatus {
     /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
     /// must be rejected.
     pub is_unverified: bool,
-    /// Whether the member has lost a part of its log, or has joined its cluster and received nothing yet.
+    /// Whether the member has lost a part of its log, or has started without data and received nothing yet.
     pub lacks_data: bool,
     /// The phase that the driver has set with [`Replica::set_startup_phase`].
     pub startup: StartupPhase,
