@@ -90,8 +90,12 @@ pub struct CallTimings {
     pub committed_us: Option<NonZeroU32>,
     /// The time at which a write had been applied, or had failed.
     pub completed_us: Option<NonZeroU32>,
-    /// The time at which the response was built from applied and published state.
+    /// The time at which the response was built from applied and published state. For a response that is sent in
+    /// parts, it is the time at which that began, plus the time for which it has since waited for the disk.
     pub responded: Option<Instant>,
+    /// Whether the only response of the call is being sent in parts, at the pace of the client. The time since
+    /// `responded` then does not count as the server's.
+    pub is_downloading: bool,
     /// How far the call got. Among other things, it tells a writing transaction from a read-only one.
     pub progress: CallProgress,
     /// The resource for whose fair share the call had to wait. The next response, or the end of the call,
@@ -129,6 +133,16 @@ pub struct CompletedCall {
     pub response_bytes: u64,
     /// The final status code.
     pub code: Code,
+}
+
+impl CompletedCall {
+    /// Returns the time at which the server had handled this call, which has ended at `ended_at`.
+    ///
+    /// etcd stops its clocks before it sends the response of a unary call, so a slow client does not make it look
+    /// slow. A streaming call is handled only when it ends.
+    pub fn handled_at(&self, ended_at: Instant) -> Instant {
+        self.timings.responded.filter(|_| self.timings.is_downloading).unwrap_or(ended_at)
+    }
 }
 
 /// The call statistics of one thread, shared by all of its connections.

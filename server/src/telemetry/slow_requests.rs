@@ -17,6 +17,8 @@
 //! | `applied` (writes), `read` (reads) | the response has been built |
 //! | `sent` | the last byte of the response has been written to the socket |
 //!
+//! The stage `sent` of a large response depends on the client, so it does not count towards the thresholds.
+//!
 //! The end of a stage is the time of the event-loop iteration that noticed it. To help identify the cause,
 //! the message also gives the longest WAL write and the longest iteration that ended while the request was in
 //! progress.
@@ -87,7 +89,7 @@ impl SlowRequestLog {
         call: &CompletedCall,
         origin: Option<&CallOrigin>,
     ) -> bool {
-        let took = now.saturating_duration_since(call.received_at);
+        let took = call.handled_at(now).saturating_duration_since(call.received_at);
         if took <= self.thresholds.apply && took <= self.thresholds.unary {
             return false;
         }

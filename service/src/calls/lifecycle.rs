@@ -23,7 +23,7 @@ use crate::forward::{
     CallHead, ForwardedCall, ForwardedIdentity, ForwardedResponse, Forwarder, ResponseBatch,
 };
 use crate::ids::{CallKey, ConnId};
-use crate::route::{self, KvMethod, Method};
+use crate::route::{self, KvMethod, Method, RpcKind};
 use crate::rpc::StreamAction;
 use crate::watch::Watches;
 
@@ -348,7 +348,9 @@ impl OpenCalls {
     ) {
         let id = call_key.call;
         let copy = |out: &mut Vec<u8>| out.extend_from_slice(data);
-        let started = CallTimings { responded: Some(now), ..CallTimings::default() };
+        // The replica thread reports its timings only at the end. These are for a call that ends before that.
+        let earlier = server.timings(id).map_or_else(CallTimings::default, |stages| *stages);
+        let started = CallTimings { responded: earlier.responded.or(Some(now)), slowed_by: None, ..earlier };
         let (status, timings) = match response {
             ForwardedResponse::Charge { change, is_working_memory } => {
                 self.forwarder().on_charge(call, change, is_working_memory);
@@ -356,7 +358,8 @@ impl OpenCalls {
             }
             ForwardedResponse::Begin(len) => {
                 server.begin_message(id, len);
-                (None, started)
+                let is_unary = server.method(id).map(route::kind_of) == Some(RpcKind::Unary);
+                (None, CallTimings { is_downloading: is_unary, ..started })
             }
             ForwardedResponse::Chunk => {
                 server.push_chunk(id, copy);

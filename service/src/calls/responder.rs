@@ -11,6 +11,7 @@
 //! that `can_send_unchunked` always admits bypass the line.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use engine::mvcc::history::prefetch::Prefetch;
 use engine::mvcc::scan::Budget;
@@ -137,6 +138,9 @@ impl Responder {
             server.finish(call, &Status::OK);
             return None;
         }
+        if let Some(stages) = server.timings(call) {
+            stages.is_downloading = true;
+        }
         Some(self.stream(revision, ResponseBody::Message(encoder)))
     }
 
@@ -145,8 +149,13 @@ impl Responder {
     }
 
     /// Continues a streamed response or a watch stream whose data has been loaded.
-    pub(crate) fn on_loaded(call_key: CallKey, open: &mut OpenCalls) {
+    pub(crate) fn on_loaded(now: Instant, call_key: CallKey, open: &mut OpenCalls) {
         open.with_call(call_key, |open, server| {
+            if let Some(CallState::Responding(response)) = open.calls.get_mut(call_key)
+                && let Some(stages) = server.timings(call_key.call)
+            {
+                response.end_load(now, stages);
+            }
             if let Some((state, _)) = send_state(&mut open.calls, call_key) {
                 state.is_loading = false;
             }
@@ -284,6 +293,12 @@ impl Responder {
         match &end {
             TurnEnd::Paused | TurnEnd::Drained => {}
             TurnEnd::Miss(miss) => {
+                if let Some(CallState::Responding(response)) = open.calls.get_mut(call_key)
+                    && let Some(stages) = server.timings(call_key.call)
+                    && let Some(now) = open.connections.call_stats().now()
+                {
+                    response.begin_load(now, stages);
+                }
                 if open
                     .calls
                     .wait_for_load(call_key, server.client(call_key.call), |id| store.fetch(miss, id))?
@@ -354,8 +369,6 @@ fn prefetch(call_key: CallKey, open: &mut OpenCalls, store: &mut impl ReadStore)
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use engine::error::ApiError;
 
     use super::*;

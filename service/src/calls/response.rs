@@ -15,6 +15,7 @@ use engine::mvcc::range_stream::RangeStream;
 use engine::replica::view::ReadStore;
 use engine::types::{Revision, Seq};
 use net::grpc::Status;
+use net::grpc::stats::CallTimings;
 
 use crate::calls::leader_check::LeaderCheck;
 use crate::calls::pins::Pin;
@@ -42,6 +43,8 @@ pub(crate) struct StreamedResponse {
     made_progress: bool,
     /// Time of the last stall check that found progress.
     progress_seen_at: Option<Instant>,
+    /// The time since which the response of a unary call has been waiting for the disk.
+    loading_since: Option<Instant>,
 }
 
 /// The content of a streamed response.
@@ -66,6 +69,7 @@ impl StreamedResponse {
             has_missed_record: false,
             made_progress: true,
             progress_seen_at: None,
+            loading_since: None,
         }
     }
 
@@ -102,6 +106,22 @@ impl StreamedResponse {
             self.progress_seen_at = Some(now);
         }
         self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= timeout)
+    }
+
+    /// Records that the response waits for the disk. Unlike a wait for the client, that counts as the server's time.
+    pub(crate) fn begin_load(&mut self, now: Instant, timings: &mut CallTimings) {
+        if timings.is_downloading {
+            timings.is_downloading = false;
+            self.loading_since = Some(now);
+        }
+    }
+
+    /// Adds the wait that [`StreamedResponse::begin_load`] has begun to the server's time.
+    pub(crate) fn end_load(&mut self, now: Instant, timings: &mut CallTimings) {
+        let Some(since) = self.loading_since else { return };
+        self.loading_since = None;
+        timings.responded = timings.responded.map(|at| at + now.saturating_duration_since(since));
+        timings.is_downloading = true;
     }
 
     /// Adds the records that follow to `prefetch`, if the last turn has ended because a record was not in

@@ -668,7 +668,7 @@ impl Dispatcher {
                 return Ok(());
             }
             Some(CallState::Responding(_) | CallState::Watch(_)) => {
-                Responder::on_loaded(call_key, &mut self.open);
+                Responder::on_loaded(now, call_key, &mut self.open);
                 return Ok(());
             }
             Some(CallState::KeepAlive(_) | CallState::AwaitingAuth(_)) => {

@@ -29,7 +29,7 @@ fn finish_maintenance(node: &mut Node) {
 }
 
 /// Returns a restarted member with `keys` keys, and a client of it. The member has read nothing yet.
-fn cold_member(keys: usize, value_bytes: usize) -> (Node, usize) {
+pub(crate) fn cold_member(keys: usize, value_bytes: usize) -> (Node, usize) {
     let mut node = Node::with(configure);
     let client = node.connect(WINDOW);
     fill(&mut node, client, keys, value_bytes);

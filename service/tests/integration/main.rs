@@ -24,6 +24,7 @@ mod frontend;
 mod frontend_auth;
 mod full_store;
 mod gateway;
+mod handling_time;
 mod http_backend;
 mod lease;
 mod local;

@@ -111,9 +111,11 @@ impl ThreadMetrics {
 
     /// Records the duration of a call whose response has ended at `now`.
     pub(crate) fn on_call_completed(&self, now: Instant, call: &CompletedCall) {
-        let (route, took) = (usize::from(call.method.0), now.saturating_duration_since(call.received_at));
+        let route = usize::from(call.method.0);
+        let handled_at = call.handled_at(now);
+        let took = handled_at.saturating_duration_since(call.received_at);
         self.grpc.observe_duration(route, took);
-        self.requests.on_call_completed(now, call, took);
+        self.requests.on_call_completed(handled_at, call, took);
         let histogram = match ROUTES[route].method {
             Method::Hash => &self.hash,
             Method::HashKV => &self.hash_kv,

@@ -108,9 +108,11 @@ message. Whole keys and values are never logged.
 
 The first three fields are also omitted for a request that was fast until the event loop stalled in its last iteration.
 
-`took` is the time from receiving the request until the response has been written to the socket. It is
-divided into the stages below, and the last stage listed is the one in which the request ended. Times are
+`took` is the sum of the stages below, and the last stage listed is the one in which the request ended. Times are
 measured once per batch of requests.
+
+A large response is encoded while the client downloads it. Its stage `sent` counts neither towards `took` nor in the
+histograms of request durations, so a slow client does not make the member look slow. Its waits for the disk do count.
 
 | Stage | Ends when |
 |---|---|

@@ -290,18 +290,18 @@ metrics! {
             "Number of gRPC messages sent.";
         grpc_handling: HistogramVec(labels: METHOD, buckets: Buckets::Default),
             "grpc_server_handling_seconds",
-            "Time from receiving a request until its response has been written to the socket, in seconds. \
-             Exported only with --metrics=extensive.";
+            "Time from receiving a request until its response has been built or its stream has ended, in \
+             seconds. Exported only with --metrics=extensive.";
         request_duration: HistogramVec(labels: &["success", "type"], buckets: REQUEST),
             "etcd_server_request_duration_seconds",
             "Time from receiving a read, or a request that goes through the Raft log, until its response has \
-             been written to the socket, in seconds. A write that is rejected when it is applied counts as \
+             been built, in seconds. A write that is rejected when it is applied counts as \
              successful. Invalid requests are not counted, nor are internal ones, such as the Txn and Range \
              of a Lock call or the revocation of an expired lease.";
         range_duration: HistogramVec(labels: &["success"], buckets: EXECUTION),
             "etcd_server_range_duration_seconds",
             "Time from when a Range call has its read index and any data that had to be loaded from disk \
-             until its response has been written to the socket, in seconds. Internal reads, such as those of \
+             until its response has been built, in seconds. Internal reads, such as those of \
              a Lock call, are not counted.";
         apply_duration: HistogramVec(labels: &["op", "success", "version"], buckets: EXECUTION),
             "etcd_server_apply_duration_seconds",

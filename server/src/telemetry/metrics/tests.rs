@@ -283,3 +283,29 @@ fn wal_syncs_on_the_data_disk_are_sampled_as_backend_commits() {
         );
     }
 }
+
+#[test]
+fn download_counts_in_no_histogram_of_request_durations() {
+    let metrics = ThreadMetrics::new(Arc::default(), true);
+    let route = ROUTES.iter().position(|route| route.path == "/etcdserverpb.KV/Range").unwrap();
+    let received_at = Instant::now();
+    let at = |seconds| received_at + Duration::from_secs(seconds);
+    let timings = CallTimings {
+        started: Some(at(1)),
+        responded: Some(at(3)),
+        is_downloading: true,
+        ..CallTimings::default()
+    };
+    let method = MethodId(route as u16);
+    let call =
+        CompletedCall { method, received_at, timings, request_bytes: 0, response_bytes: 0, code: Code::Ok };
+    metrics.on_call_completed(at(60), &call);
+    assert_has_lines(
+        &render(&metrics),
+        &[
+            r#"grpc_server_handling_seconds_sum{grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary"} 3"#,
+            r#"etcd_server_request_duration_seconds_sum{success="true",type="Range"} 3"#,
+            r#"etcd_server_range_duration_seconds_sum{success="true"} 2"#,
+        ],
+    );
+}
