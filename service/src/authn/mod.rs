@@ -28,7 +28,7 @@ use crate::route::Method;
 /// The credentials that a call presents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Credentials {
-    token: Option<String>,
+    pub token: Option<String>,
     /// Common name in the client certificate of the call's connection.
     pub common_name: Option<Arc<str>>,
     /// Whether the member itself makes the call. Nothing that a client sends can set this.

@@ -14,6 +14,7 @@ use std::time::Instant;
 use net::grpc::Metadata;
 use net::grpc::local::ReadyCalls;
 
+use crate::authn::Credentials;
 use crate::ids::{ClientId, ConnId, Key, Source};
 
 /// Maximum number of local calls whose input is handled in one event-loop iteration.
@@ -42,6 +43,8 @@ pub enum LocalCaller {
 pub struct Delegation {
     /// The name of the authenticated user.
     pub(crate) user: Option<String>,
+    /// The token of the call. It takes precedence over `user`, so a step fails once it is no longer valid.
+    pub(crate) token: Option<String>,
     pub(crate) source: Source,
 }
 
@@ -50,8 +53,27 @@ impl Delegation {
     pub fn for_user(name: &str) -> Delegation {
         Delegation {
             user: Some(name.to_owned()),
+            token: None,
             source: Source { client: ClientId::named(name), remote: None },
         }
+    }
+
+    /// Makes the steps present the `credentials` of their call.
+    pub(crate) fn add_credentials(&mut self, credentials: Credentials) {
+        if self.user.is_some() {
+            self.token = credentials.token;
+        } else {
+            // The certificate counts if authentication is enabled later. An unverified token may have any size,
+            // so it is not kept.
+            self.user = credentials.common_name.as_deref().map(str::to_owned);
+        }
+    }
+
+    /// Returns the request headers of a step.
+    pub(super) fn metadata(&self) -> Metadata {
+        let token = self.token.as_deref().map(str::as_bytes);
+        Metadata::from_headers(|name| token.filter(|_| name == "token"))
+            .expect("only a timeout can be malformed")
     }
 }
 

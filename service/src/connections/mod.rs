@@ -130,11 +130,12 @@ impl Connections {
         let (is_member, is_internal) =
             (matches!(caller, LocalCaller::Member), !matches!(caller, LocalCaller::Client(..)));
         let stats = if is_internal { Rc::default() } else { Rc::clone(&self.call_stats) };
-        let (metadata, Delegation { user, source }) = match caller {
+        let (metadata, Delegation { user, source, .. }) = match caller {
             LocalCaller::Client(metadata, remote) => {
-                (metadata, Delegation { user: None, source: Source { client: ClientId::at(remote), remote } })
+                let source = Source { client: ClientId::at(remote), remote };
+                (metadata, Delegation { source, ..Delegation::default() })
             }
-            LocalCaller::Delegated(delegation) => (grpc::Metadata::default(), delegation),
+            LocalCaller::Delegated(delegation) => (delegation.metadata(), delegation),
             LocalCaller::Member => Default::default(),
         };
         let (delays_shutdown, mut opened) = (!is_member && path != HTTP_REQUEST_PATH, None);

@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::replica::view::{ReadStore, StartupPhase};
+use engine::replica::view::{MemberStatus, ReadStore, StartupPhase};
 use engine::replica::{Fatal, Replica};
 use engine::types::Revision;
 use net::grpc::Status;
@@ -64,9 +64,16 @@ pub struct ConcurrencyCall {
 }
 
 impl ConcurrencyCall {
-    /// Returns the caller with which each step of this call must be made.
+    /// Returns the caller with which the next step of this call must be made.
+    ///
+    /// While the call is open, each step presents its token, as in etcd. Afterwards no result can reach the client, and
+    /// the steps need only the user's permissions, so that a key is withdrawn even if the token has expired.
     pub fn step_caller(&self) -> LocalCaller {
-        LocalCaller::Delegated(self.delegation.clone())
+        let mut delegation = self.delegation.clone();
+        if self.cancel.is_cancelled() {
+            delegation.token = None;
+        }
+        LocalCaller::Delegated(delegation)
     }
 }
 
@@ -257,6 +264,17 @@ impl Dispatcher {
         }
     }
 
+    /// Returns why a member with `status` serves not even serializable reads, or `None` if it serves them. The
+    /// installation of a Raft snapshot only delays them, unless the member is stuck in it.
+    pub fn read_refusal(&self, status: &MemberStatus) -> Option<ApiError> {
+        let is_starting = status.startup != StartupPhase::Serving;
+        let is_stuck = self.looks_gone() || (self.is_suspended && self.shedding.cause().is_some());
+        status
+            .rejection()
+            .or(is_stuck.then_some(ApiError::Stuck))
+            .or(is_starting.then_some(ApiError::Starting))
+    }
+
     /// Checks that the sender of a request outside gRPC has the root role. `common_name` is the user of its
     /// client certificate, which counts only if there is no `token`.
     ///
@@ -349,7 +367,12 @@ impl Dispatcher {
 
     /// Returns the next Lock or Election call to run.
     pub fn poll_concurrency_call(&mut self) -> Option<ConcurrencyCall> {
-        let call = self.concurrency_calls.pop_front()?;
+        let mut call = self.concurrency_calls.pop_front()?;
+        // The request borrowed its connection while it was handled, so its credentials can be read only now.
+        if let Some(mut connection) = self.open.connections.take(call.call_key.conn) {
+            call.delegation.add_credentials(connection.credentials(call.call_key.call));
+            self.open.connections.put_back(call.call_key.conn, connection);
+        }
         // A contender writes its key first, and may then wait for ever.
         if let (Method::Lock | Method::ElectionCampaign, Some(auditor)) =
             (call.method, &mut self.open.auditor)
@@ -375,6 +398,14 @@ impl Dispatcher {
 
     /// Ends a Lock or Election call with the status that corresponds to `outcome`.
     pub fn end_concurrency_call(&mut self, call: &ConcurrencyCall, outcome: Result<(), Status>) {
-        self.open.end(call.call_key, &outcome.err().unwrap_or(Status::OK));
+        let mut status = outcome.err().unwrap_or(Status::OK);
+        // etcd ends `Observe` without an error if one of its reads is denied. The audit log still gets the reason.
+        if call.method == Method::ElectionObserve
+            && RpcError::new(status.code, status.message.clone()).is_denial()
+        {
+            self.open.audit_status(call.call_key, &status);
+            status = Status::OK;
+        }
+        self.open.end(call.call_key, &status);
     }
 }

@@ -449,7 +449,8 @@ impl Dispatcher {
             Ok(Action::Defer(Job::Concurrency(message))) => {
                 let (guard, request_bytes) = (CancelGuard::default(), message.len());
                 let source = Source { client: caller.client(step.source.client), ..step.source };
-                let delegation = Delegation { user: caller.user_name().map(str::to_owned), source };
+                let delegation =
+                    Delegation { user: caller.user_name().map(str::to_owned), token: None, source };
                 let call = ConcurrencyCall { call_key, delegation, method, message, cancel: guard.token() };
                 self.concurrency_calls.push_back(call);
                 CallState::Concurrency { request_bytes, _guard: guard }

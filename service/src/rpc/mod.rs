@@ -161,7 +161,7 @@ pub fn on_replica<'a>(
         | AuthRoleGrantPermission
         | AuthRoleRevokePermission => auth::handle(context, method, message, replica),
         Lock | Unlock | ElectionCampaign | ElectionProclaim | ElectionLeader | ElectionObserve
-        | ElectionResign => concurrency::begin(context, message, replica),
+        | ElectionResign => Ok(concurrency::begin(message)),
         HealthCheck | HealthList | HealthWatch => health::handle(method, message, replica),
         Kv(KvMethod::Range | KvMethod::RangeStream | KvMethod::Txn) | Watch | LeaseKeepAlive => {
             unreachable!("{method:?} is not classified as an encoded request")

@@ -1,7 +1,7 @@
 //! Tests that a `Lock` or `Campaign` call which does not win leaves no key, and never deletes a key with which its
 //! client has won since.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -12,14 +12,15 @@ use net::pb::etcdserverpb as pb;
 use net::pb::v3electionpb::CampaignRequest;
 use net::pb::v3lockpb::LockRequest;
 use prost::Message;
-use service::route::Method;
+use service::route::{Method, ROUTES};
 use service::rpc::concurrency::cancel::CancelGuard;
 use service::rpc::concurrency::{self, Winners};
-use service::{ClientMemory, LocalCaller};
+use service::{ClientMemory, ConcurrencyCall, LocalCaller, WallClock};
 
+use super::auth::{node_with_auth, token};
 use super::local::call_as;
-use super::node::{CLIENT_MEMORY, Node, ON_FRONTEND};
-use super::range;
+use super::node::{CLIENT_MEMORY, JWT, Node, ON_FRONTEND};
+use super::{WINDOW, certificate, put, range};
 
 /// Runs `test` for locks and for elections, without and with a frontend thread.
 fn for_all_contests(test: impl Fn(Method)) {
@@ -43,6 +44,8 @@ struct Contest {
     /// The last error that a contender has reported before it had withdrawn its key.
     early_failure: RefCell<Option<Status>>,
     winners: Winners,
+    /// The client's call on whose behalf the steps are made. Without one, they are anonymous.
+    served: OnceCell<ConcurrencyCall>,
 }
 
 impl concurrency::Host for Contest {
@@ -50,7 +53,8 @@ impl concurrency::Host for Contest {
         if self.rejections.replace(self.rejections.get().saturating_sub(1)) > 0 {
             return Err(self.rejection.borrow().clone());
         }
-        self.open(path, LocalCaller::Delegated(Default::default()))
+        let anonymous = LocalCaller::Delegated(Default::default());
+        self.open(path, self.served.get().map_or(anonymous, ConcurrencyCall::step_caller))
     }
 
     fn call_as_member(&self, path: &str) -> Result<LocalCall, Status> {
@@ -58,6 +62,9 @@ impl concurrency::Host for Contest {
     }
 
     fn fail(&self, status: Status) {
+        if let Some(call) = self.served.get() {
+            self.node.borrow_mut().replica_thread().0.end_concurrency_call(call, Err(status.clone()));
+        }
         self.early_failure.replace(Some(status));
     }
 
@@ -89,6 +96,7 @@ impl Contest {
             rejection: RefCell::new(Status::new(Code::ResourceExhausted, "etcdserver: too many requests")),
             early_failure: RefCell::default(),
             winners: Winners::default(),
+            served: OnceCell::new(),
         };
         for id in 1..=20 {
             contest.call::<()>("Lease/LeaseGrant", &pb::LeaseGrantRequest { id, ttl: 600 });
@@ -409,6 +417,121 @@ fn withdrawal_outlasts_a_long_outage() {
         contest.rejection.replace(Status::new(Code::Unavailable, "etcdserver: request timed out"));
         contest.rejections.set(1000);
         assert!(contest.run(contender, Contest::STEPS).unwrap().is_err());
+        assert_eq!(contest.contenders(), [1]);
+    });
+}
+
+/// The ways in which a client can prove that it is `root`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Login {
+    SimpleToken,
+    Jwt,
+    Certificate,
+}
+
+impl Contest {
+    /// Returns a member on which lease 1 has won, and the client and the stream of a new call by `root` with lease 2.
+    fn with_call_by_root(method: Method, login: Login) -> (Contest, usize, u32) {
+        JWT.set(login == Login::Jwt);
+        let (mut node, other_client) = node_with_auth();
+        let token = token(&mut node, other_client, "root");
+        let client = node.connect(WINDOW);
+        let conn = node.conn(client);
+        // A valid certificate must not make up for an invalid token.
+        node.dispatcher.connections_mut().set_client_cert(conn, &certificate("root"));
+        let headers = Vec::from_iter((login != Login::Certificate).then_some(("token", &token[..])));
+        let path = ROUTES.iter().find(|route| route.method == method).unwrap().path;
+        // The requests of all three methods begin with the same fields.
+        let stream = node.send_with(client, path, &headers, &LockRequest { name: "name".into(), lease: 2 });
+        node.run_until_idle();
+        let served = node.replica_thread().0.poll_concurrency_call().unwrap().into();
+        let contest = Contest { served, ..Contest::on(node) };
+        contest.call::<()>("KV/Put", &pb::PutRequest { lease: 1, ..put("name/1", "first") });
+        (contest, client, stream)
+    }
+
+    /// Serves the client's call as the server does.
+    async fn serve(&self) {
+        let call = self.served.get().unwrap();
+        let send =
+            |message| self.node.borrow_mut().replica_thread().0.send_concurrency_response(call, message);
+        let outcome = concurrency::serve(call.method, &call.message, self, &call.cancel, send).await;
+        let node = &mut *self.node.borrow_mut();
+        node.replica_thread().0.end_concurrency_call(call, outcome);
+        node.run_until_idle();
+    }
+
+    fn change_password(&self) {
+        let change = pb::AuthUserChangePasswordRequest {
+            name: "root".into(),
+            password: "new".into(),
+            ..Default::default()
+        };
+        self.call::<()>("Auth/UserChangePassword", &change);
+    }
+
+    fn expire_tokens(&self) {
+        let node = &mut *self.node.borrow_mut();
+        node.advance_time(Duration::from_secs(301));
+        let clock = WallClock { at: node.now, unix_seconds: 1_900_000_000 };
+        node.replica_thread().0.set_clock(clock);
+        node.run_until_idle();
+    }
+}
+
+#[test]
+fn waiter_whose_token_has_become_invalid_fails_and_leaves_no_key() {
+    for_all_contests(|method| {
+        for login in [Login::SimpleToken, Login::Jwt, Login::Certificate] {
+            for invalidate in [Contest::change_password, Contest::expire_tokens] {
+                let (contest, client, stream) = Contest::with_call_by_root(method, login);
+                let mut waiter = pin!(contest.serve());
+                assert_eq!(contest.run(waiter.as_mut(), Contest::STEPS), None);
+                invalidate(&contest);
+                contest.revoke(1);
+                assert_eq!(contest.run(waiter, Contest::STEPS), Some(()));
+                let status = contest.node.borrow_mut().stream(client, stream).status;
+                let expected =
+                    if login == Login::Certificate { (Some(0), vec![2]) } else { (Some(2), vec![]) };
+                assert_eq!((status, contest.contenders()), expected, "{method:?}, {login:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn observer_whose_token_has_become_invalid_learns_of_no_later_leader() {
+    for on_frontend in [false, true] {
+        ON_FRONTEND.set(on_frontend);
+        for login in [Login::SimpleToken, Login::Jwt, Login::Certificate] {
+            for invalidate in [Contest::change_password, Contest::expire_tokens] {
+                let (contest, client, stream) = Contest::with_call_by_root(Method::ElectionObserve, login);
+                let mut observer = pin!(contest.serve());
+                assert_eq!(contest.run(observer.as_mut(), Contest::STEPS), None);
+                invalidate(&contest);
+                contest.call::<()>("KV/Put", &put("name/3", "later"));
+                contest.revoke(1);
+                contest.run(observer, Contest::STEPS);
+                let node = &mut *contest.node.borrow_mut();
+                let leaders = node.messages::<()>(client, stream).len();
+                let expected = if login == Login::Certificate { (2, None) } else { (1, Some(0)) };
+                assert_eq!((leaders, node.stream(client, stream).status), expected, "{login:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn waiter_whose_token_expires_while_its_write_is_uncertain_leaves_no_key() {
+    for_all_contests(|method| {
+        let (contest, ..) = Contest::with_call_by_root(method, Login::SimpleToken);
+        contest.block_wal(true);
+        let mut waiter = pin!(contest.serve());
+        assert_eq!(contest.run(waiter.as_mut(), 1), None);
+        contest.expire_tokens();
+        contest.block_wal(false);
+        assert_eq!(contest.contenders(), [1, 2]);
+        assert_eq!(contest.run(waiter, Contest::STEPS), Some(()));
         assert_eq!(contest.contenders(), [1]);
     });
 }

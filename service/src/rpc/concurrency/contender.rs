@@ -224,11 +224,15 @@ impl<'a, H: Host> Contender<'a, H> {
         waiting_bytes.update(|bytes| bytes + reserved_bytes);
         let (mut delay, mut attempts) = (RETRY_DELAY_MIN, 0);
         while attempts < ATTEMPTS_MAX {
+            let was_cancelled = self.cancel.is_cancelled();
             let Err(failure) = self.try_withdraw(&session).await else { break };
             attempts += u32::from(!(may_wait && failure.is_unavailable()));
             if failure.is_denial() && matches!(self.claim.get(), Claim::Owned(_)) {
-                // The user was allowed to write the key, and has lost that permission since.
+                // The user was allowed to write the key, and has lost that permission or the token since.
                 session.is_member = true;
+            } else if failure.is_denial() && !was_cancelled {
+                // The token may be the cause, and the steps of a call that has ended do not need it.
+                host.fail(error.contender_status());
             } else if failure.is_temporary() {
                 host.fail(error.contender_status());
                 host.sleep(delay).await;

@@ -23,13 +23,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use cancel::CancelToken;
 pub use contender::Winners;
-use engine::replica::Replica;
 use net::grpc::{LocalCall, Status};
 use prost::Message;
 use session::Session;
 pub(crate) use session::{key_prefix, prefix_end};
 
-use super::{Action, Context, Job, Stop};
+use super::{Action, Job};
 use crate::route::Method;
 
 /// The services that locks and elections need from the event loop.
@@ -63,14 +62,8 @@ pub trait Host {
 }
 
 /// Handles a new Lock or Election request by passing it to a task.
-pub(super) fn begin(
-    context: &Context<'_>,
-    message: &[u8],
-    replica: &Replica,
-) -> Result<Action<'static>, Stop> {
-    // The steps carry only the user name, so an outdated auth revision must be detected here.
-    replica.auth().check_revision(context.caller.principal())?;
-    Ok(Action::Defer(Job::Concurrency(Bytes::copy_from_slice(message))))
+pub(super) fn begin(message: &[u8]) -> Action<'static> {
+    Action::Defer(Job::Concurrency(Bytes::copy_from_slice(message)))
 }
 
 /// Serves one Lock or Election call whose encoded request is `message`.

@@ -408,7 +408,10 @@ pub(super) fn check(scenarios: impl IntoIterator<Item = Scenario>) {
                 Credentials::Missing => 'N',
             };
             let mut row = format!("{:<52} {scale:>5} {mark} ", scenario.name);
-            let is_rejected = credentials == Credentials::Missing && message == USER_EMPTY;
+            // As in etcd, an `Observe` call that is denied ends without an error.
+            let has_ended_quietly = scenario.name.starts_with("Observe:") && status == Some(0);
+            let is_denial = message == USER_EMPTY || has_ended_quietly;
+            let is_rejected = credentials == Credentials::Missing && is_denial;
             let is_expected = status == scenario.status || is_rejected || scenario.cancels;
             for bytes in [held.heap, held.accounted, peak.heap, peak.accounted, left.heap] {
                 write!(row, "{:>8}", bytes.max(0) >> 10).unwrap();
