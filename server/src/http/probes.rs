@@ -137,6 +137,14 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
         self.status.is_outpaced.then_some(ApiError::Stuck).or(starting)
     }
 
+    fn read_refusal(&self) -> Option<ApiError> {
+        let context = &self.server.host.handler.connections().context;
+        let status = context.state.borrow_mut().store.pin().status();
+        // The event loop releases what the pin has taken.
+        context.wake();
+        context.state.borrow().dispatcher.read_refusal(&status)
+    }
+
     fn serializable_read(&self) -> Result<(), ApiError> {
         // This thread serves reads, and the replica thread has just provided its status, so both are running.
         Ok(())
@@ -175,7 +183,7 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
     }
 
     fn debug_vars(&self) -> String {
-        let arguments = crate::config::flags::redact_args(std::env::args());
+        let arguments = crate::config::flags::public_args(std::env::args());
         serde_json::json!({ "cmdline": arguments }).to_string()
     }
 }

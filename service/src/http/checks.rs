@@ -11,12 +11,14 @@ use super::endpoints::{Probe, Response};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
     DataCorruption,
+    /// The `serializable_read` of `/livez`. It passes on a member that refuses reads, which a restart would not help.
+    Responsive,
     SerializableRead,
     LinearizableRead,
     NonLearner,
 }
 
-const LIVEZ: &[Check] = &[Check::SerializableRead];
+const LIVEZ: &[Check] = &[Check::Responsive];
 const READYZ: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
@@ -35,7 +37,7 @@ impl Check {
     fn name(self) -> &'static str {
         match self {
             Check::DataCorruption => "data_corruption",
-            Check::SerializableRead => "serializable_read",
+            Check::Responsive | Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
         }
@@ -47,7 +49,10 @@ impl Check {
             Check::DataCorruption if probe.alarms().contains(&AlarmKind::Corrupt) => Err(CheckError::Corrupt),
             Check::NonLearner if probe.is_learner() => Err(CheckError::Learner),
             Check::DataCorruption | Check::NonLearner => Ok(()),
-            Check::SerializableRead => {
+            Check::SerializableRead if let Some(error) = probe.read_refusal() => {
+                Err(CheckError::Read(error.to_string()))
+            }
+            Check::Responsive | Check::SerializableRead => {
                 probe.serializable_read().map_err(|error| CheckError::Read(error.to_string()))
             }
             Check::LinearizableRead => {

@@ -7,8 +7,8 @@
 //! | Path | Meaning |
 //! |---|---|
 //! | `/health` | No alarm is active, there is a leader, and a linearizable read succeeds. |
-//! | `/livez` | The member can serve serializable reads. |
-//! | `/readyz` | It also serves linearizable reads, is not a learner, and there is no CORRUPT alarm. |
+//! | `/livez` | The member responds, even if it refuses reads for now. |
+//! | `/readyz` | It serves both kinds of reads, is not a learner, and there is no CORRUPT alarm. |
 //! | `/livez/<check>`, `/readyz/<check>` | One of the individual checks passes. |
 //! | `/version`, `/metrics`, `/debug/vars` | Versions, Prometheus metrics and debug variables. |
 //!
@@ -57,7 +57,12 @@ pub trait Probe {
         None
     }
 
-    /// Checks that this member can serve a read from its local state.
+    /// Returns [`Dispatcher::read_refusal`](crate::Dispatcher::read_refusal), which fails only `/readyz`.
+    fn read_refusal(&self) -> Option<ApiError> {
+        None
+    }
+
+    /// Checks that this member could serve a read from its local state, whether or not it admits one now.
     ///
     /// # Errors
     ///
@@ -432,6 +437,7 @@ pub(crate) mod tests {
         pub has_leader: bool,
         pub is_learner: bool,
         pub stuck_cause: Option<StuckCause>,
+        pub read_refusal: Option<ApiError>,
         pub serializable_read: Result<(), ApiError>,
         pub cluster: Option<String>,
     }
@@ -444,6 +450,7 @@ pub(crate) mod tests {
                 has_leader: true,
                 is_learner: false,
                 stuck_cause: None,
+                read_refusal: None,
                 serializable_read: Ok(()),
                 cluster,
             }
@@ -465,6 +472,10 @@ pub(crate) mod tests {
 
         fn stuck_cause(&self) -> Option<StuckCause> {
             self.stuck_cause
+        }
+
+        fn read_refusal(&self) -> Option<ApiError> {
+            self.read_refusal
         }
 
         fn serializable_read(&self) -> Result<(), ApiError> {
@@ -551,6 +562,24 @@ pub(crate) mod tests {
         }
         let response = get("/health", Ok(()), &FakeProbe { has_leader: false, ..probe });
         assert!(response.body_text().contains("RAFT NO LEADER (the disk is full)"), "{response:?}");
+    }
+
+    #[test]
+    fn member_that_refuses_reads_is_alive_but_not_ready() {
+        let probe = FakeProbe { read_refusal: Some(ApiError::Starting), ..FakeProbe::default() };
+        for (target, status) in [
+            ("/readyz/serializable_read", 503),
+            ("/readyz?exclude=linearizable_read", 503),
+            ("/readyz?exclude=linearizable_read&exclude=serializable_read", 200),
+            ("/livez", 200),
+            ("/livez/serializable_read", 200),
+            ("/health?serializable=true", 200),
+        ] {
+            for port in [client(), Port::Metrics] {
+                let (response, _) = finish(port.respond(&request("GET", target), &probe), Ok(()));
+                assert_eq!(response.status, status, "{target}");
+            }
+        }
     }
 
     #[test]

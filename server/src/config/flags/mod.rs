@@ -34,7 +34,7 @@ pub use help::help_text;
 pub use invocation::{Invocation, Outcome, read};
 pub use kind::ValueKind;
 pub use outcome::{DeferredLog, EarlyExit, LogField, StartupError};
-pub use secrets::{redact_args, redact_flags};
+pub use secrets::{public_args, redact_args, redact_flags};
 pub use table::{Flag, SECTIONS, Support, all_flags, env_var_name};
 pub use values::FlagValues;
 

@@ -3,7 +3,7 @@
 use service::http::status::FlagReport;
 
 use super::kind::ValueKind;
-use super::table::{Flag, Support, all_flags};
+use super::table::{Flag, Support, all_flags, find};
 use super::values::FlagValues;
 
 /// The flags whose value is free text that holds no secret. [`redact_flags`] hides the text of every other flag,
@@ -45,14 +45,37 @@ fn redact_url(text: &str) -> String {
 /// that may hold a secret is replaced.
 pub fn redact_flags(values: &FlagValues) -> Vec<FlagReport> {
     let report = |flag: &Flag| {
-        let text = values.text(flag.name);
-        let value = if text == flag.default || is_public(flag, text) { text } else { REDACTED };
+        let value = public_value(flag, values.text(flag.name));
         FlagReport { name: flag.name.to_owned(), value: value.to_owned(), is_set: values.is_set(flag.name) }
     };
     all_flags()
         .filter(|flag| flag.support == Support::Supported || values.is_set(flag.name))
         .map(report)
         .collect()
+}
+
+/// Returns the valid command line `args` without the values that [`redact_flags`] hides, so that anyone may see it.
+pub fn public_args(args: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut shown = Vec::new();
+    let mut rest = args.into_iter();
+    while let Some(arg) = rest.next() {
+        let (name, value) = arg.split_once('=').map_or((&arg[..], None), |(name, value)| (name, Some(value)));
+        let flag = find(name.trim_start_matches('-')).filter(|_| name.starts_with('-'));
+        match (flag, value) {
+            (Some(flag), Some(value)) => shown.push(format!("{name}={}", public_value(flag, value))),
+            (Some(flag), None) if !flag.kind.is_bool() => {
+                shown.push(arg);
+                shown.extend(rest.next().map(|value| public_value(flag, &value).to_owned()));
+            }
+            _ => shown.push(arg),
+        }
+    }
+    shown
+}
+
+/// Returns `text`, which is a valid value of `flag`, or [`REDACTED`] if it may hold a secret.
+fn public_value<'a>(flag: &Flag, text: &'a str) -> &'a str {
+    if text == flag.default || is_public(flag, text) { text } else { REDACTED }
 }
 
 /// Returns whether `text`, which is a valid value of `flag`, is known to hold no secret.
@@ -67,7 +90,7 @@ fn is_public(flag: &Flag, text: &str) -> bool {
     }
 }
 
-/// Returns the command line `args` without the passwords in it.
+/// Returns the command line `args` without the passwords in it, for the log. It need not be valid.
 pub fn redact_args(args: impl IntoIterator<Item = String>) -> Vec<String> {
     // The flag in the previous argument, if this argument may be its value.
     let mut previous = String::new();
@@ -146,5 +169,23 @@ mod tests {
         let loaded = format!("{:?}", load(&invocation, &HostInfo::default()));
         assert!(loaded.contains("ETCD_ROOT_PW") && loaded.contains("root:[redacted]"), "{loaded}");
         assert!(!loaded.contains("hunter2"), "{loaded}");
+    }
+
+    #[test]
+    fn public_command_line_hides_the_same_values_as_the_report() {
+        for flag in all_flags() {
+            for text in ["hunter2", "--name=hunter2", "http://u:hunter2@a:1"] {
+                let Some(value) = reported(flag, text) else { continue };
+                for form in ["--NAME=VALUE", "-NAME=VALUE", "--NAME VALUE", "--auto-tls -NAME VALUE --name a"]
+                {
+                    if flag.kind.is_bool() && !form.contains('=') {
+                        continue;
+                    }
+                    let line =
+                        |value| format!("kontiki {form}").replace("NAME", flag.name).replace("VALUE", value);
+                    assert_eq!(public_args(line(text).split(' ').map(str::to_owned)).join(" "), line(&value));
+                }
+            }
+        }
     }
 }
