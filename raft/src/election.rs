@@ -277,6 +277,7 @@ impl Raft {
         }
         self.announcements.clear();
         self.failover.reset();
+        self.await_commit_confirmation();
         self.role = role;
         self.leader = leader;
         self.votes.clear();
@@ -420,7 +421,7 @@ impl Raft {
         }
     }
 
-    fn other_voters(&self) -> Vec<MemberId> {
+    pub(crate) fn other_voters(&self) -> Vec<MemberId> {
         seeded!(CountLearnerVote, return self.peers.keys().copied().collect());
         self.conf.voters.iter().copied().filter(|&id| id != self.config.id).collect()
     }

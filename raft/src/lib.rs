@@ -102,7 +102,7 @@
 //! | `follower_commit` | commits on a follower that precede the leader's |
 //! | `evicted` | entries that are only in the WAL, and their reads for lagging followers |
 //! | `recovery` | the state of a member that has lost acknowledged data |
-//! | `divergence` | the detection of committed entries that a leader contradicts |
+//! | `divergence` | the detection of committed entries that the cluster lacks |
 //! | `log`, `progress`, `inflights`, `quorum`, `random` | the data structures that the rules use |
 //! | `outbox`, `status` | pending outputs, and diagnostics |
 //! | [`seeded`](mod@seeded) | deliberate bugs for testing the simulator |

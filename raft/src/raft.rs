@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::config::Config;
-use crate::divergence::Conflict;
+use crate::divergence::Divergence;
 use crate::evicted::EntryReads;
 use crate::failover::Failover;
 use crate::follower_commit::Announcements;
@@ -81,8 +81,7 @@ pub struct Raft {
     pub(crate) lost_state: Option<LostState>,
     /// The term whose leader has sent this recovering member its log from the first entry on.
     pub(crate) log_start_confirmed_in: Option<Term>,
-    /// The committed entry that a leader's log contradicts, if there is one.
-    pub(crate) conflict: Option<Conflict>,
+    pub(crate) divergence: Divergence,
     /// The last entry written by [`Raft::bootstrap`]. These entries are identical on all initial members, so
     /// they are committed as soon as they are durable.
     bootstrap_index: LogIndex,
@@ -159,7 +158,7 @@ impl Raft {
             term_reports: TermReports::new(),
             lost_state: None,
             log_start_confirmed_in: None,
-            conflict: None,
+            divergence: Divergence::default(),
             bootstrap_index: LogIndex(0),
             hard_state_position: LogPosition(0),
             outbox: Outbox::default(),

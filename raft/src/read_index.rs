@@ -177,7 +177,11 @@ impl Raft {
     /// On a follower, handles the leader's confirmation of `round`. A round that this process run has not
     /// requested is ignored.
     pub(crate) fn handle_read_index_reply(&mut self, round: ReadRound, index: LogIndex) {
-        if self.reads.first < round && round <= self.reads.closed {
+        if round <= self.reads.first || round > self.reads.closed {
+            return;
+        }
+        self.compare_read_index(round, index);
+        if !self.conflicts_with_leader() {
             self.outbox.confirm_read(ReadState { round, index });
         }
     }

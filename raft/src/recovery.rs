@@ -220,7 +220,7 @@ impl Raft {
     }
 
     /// Returns whether the configuration includes this member and every membership change in its log.
-    fn knows_membership(&self) -> bool {
+    pub(crate) fn knows_membership(&self) -> bool {
         let changes_members = |entry: &Entry| {
             ConfChange::decode(&entry.data).is_ok_and(|change| change.op != ConfChangeOp::Update)
         };

@@ -157,7 +157,8 @@ impl Raft {
         let last_new = LogIndex(prev_index.0 + entries.len() as u64);
         if prev_index < self.log.commit() {
             // The message is late or a duplicate, unless the logs have diverged after its last entry.
-            let index = self.committed_match(last_new, leader_commit);
+            let last_term = entries.last().map_or(prev_term, |entry| entry.term);
+            let index = self.committed_match(last_new, last_term);
             self.reply_append(from, AppendOutcome::Matched { index }, round);
             return;
         }

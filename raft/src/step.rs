@@ -132,10 +132,12 @@ impl Raft {
     /// Replies to a message from an older term where the sender needs to learn the current term.
     ///
     /// A stale leader must learn it, because pre-vote and leader stickiness hide this member's vote requests
-    /// from it. A member that had raised its term while isolated could otherwise never rejoin. A stale
-    /// pre-candidate receives a rejection. All other stale messages are dropped.
+    /// from it. A member that had raised its term while isolated could otherwise never rejoin. The exception is a
+    /// leader from which this member may have diverged. A stale pre-candidate receives a rejection. All other stale
+    /// messages are dropped.
     fn handle_older_term(&mut self, message: &Message, from_leader: bool) {
         match message.payload {
+            _ if from_leader && self.must_spare_leader_of(message.term) => self.request_terms_to_compare(),
             _ if from_leader && (self.config.check_quorum || self.config.pre_vote) => {
                 let outcome = AppendOutcome::Matched { index: LogIndex(0) };
                 self.reply_append(message.from, outcome, Default::default());
@@ -160,8 +162,11 @@ impl Raft {
         }
         match payload {
             // Heartbeats are still answered, so that the leader keeps probing and thereby reveals its commit index.
-            Payload::Append { .. } | Payload::Snapshot { .. } | Payload::ReadIndexReply { .. }
+            Payload::Append { .. } | Payload::Snapshot { .. } | Payload::DurableIndex { .. }
                 if self.conflicts_with_leader() => {}
+            Payload::PreVoteReply { granted: true, commit, commit_term }
+            | Payload::VoteReply { granted: true, commit, commit_term }
+                if !self.may_lead_voter(commit, commit_term) => {}
             Payload::PreVote { last_index, last_term } => {
                 self.handle_pre_vote(from, term, last_index, last_term)
             }
@@ -193,7 +198,9 @@ impl Raft {
             Payload::ReadIndex { .. } => {}
             Payload::TermRequest { nonce } => self.handle_term_request(from, nonce),
             Payload::TermReport { nonce, last_index, recovering } => {
-                self.handle_term_report(from, nonce, TermReport { term, last_index, recovering });
+                let report = TermReport { term, last_index, recovering };
+                self.handle_term_report(from, nonce, report);
+                self.compare_term_report(from, nonce, report);
             }
         }
     }

@@ -131,7 +131,7 @@ pub struct HealthReport {
     pub condition: Condition,
     /// The majority that the sender forms with the voters from which it has reports, apart from the recipient.
     pub majority: Majority,
-    /// The sender's commit index, or `None` if the sender is not in contact with a leader.
+    /// The sender's commit index, or `None` unless the sender is in contact with a leader that has reached it.
     pub commit: Option<LogIndex>,
     /// Whether the sender has a recent report from the recipient.
     pub hears_recipient: bool,

@@ -140,7 +140,7 @@ impl Reports {
             let report = HealthReport {
                 condition,
                 majority: self.majority_without(peer, condition, raft),
-                commit: raft.has_active_leader().then(|| raft.commit_index()),
+                commit: raft.confirmed_commit_index(),
                 hears_recipient: self.received.contains_key(&peer),
                 is_receiving: link.is_receiving || is_pausing,
             };
