@@ -302,6 +302,7 @@ impl Watchers {
             membership,
             start,
             min_revision: if is_past { start } else { start.max(current.next()) },
+            starts_at_compaction: is_past && start == view.compacted,
             state: if is_past { WatcherState::Unsynced(unsynced) } else { WatcherState::Synced },
             queued: 1,
             last_item: number,

@@ -306,7 +306,8 @@ impl Watchers {
         let start = self.locate(slot, view)?;
         let unsynced = self.table.unsynced_mut(slot);
         let (first, from) = (unsynced.found.as_ref().map_or(start, |found| found.first), unsynced.from);
-        if self.is_lost(first, from, view) {
+        if self.is_lost(first, from, view) || self.table.get(slot).lacks_previous_values(from, view.compacted)
+        {
             return Ok(CatchUpStep::Message(self.cancel_compacted(slot, view)));
         }
         let step = self.advance(slot, start, view, budget)?;
@@ -476,8 +477,11 @@ impl Watchers {
         let batch_from = std::mem::replace(&mut unsynced.from, from);
         unsynced.at = Some(next);
         self.stream(stream).unsynced.rotate();
-        // As in etcd, the header carries the current revision even if more responses with older events
-        // follow.
-        self.batch(slot, (self.complete.revision, batch_from), (found.first, found.last), found.skips, view)
+        // As in etcd, the header carries the current revision even if more responses with older events follow.
+        // However, etcd's gRPC proxy then takes the watcher for up to date, and drops those responses. A response that
+        // ends before etcd's would must not cause that.
+        let ends_early = found.following.is_some() && found.revisions < self.config.batch_revisions_max;
+        let header = if ends_early { found.newest } else { self.complete.revision };
+        self.batch(slot, (header, batch_from), (found.first, found.last), found.skips, view)
     }
 }

@@ -51,7 +51,9 @@ impl Watchers {
                 }
                 _ => watcher.min_revision.max(self.complete.revision.next()),
             };
-            (watcher.state, watcher.min_revision) = (WatcherState::Synced, from);
+            watcher.state = WatcherState::Synced;
+            watcher.min_revision = from;
+            watcher.starts_at_compaction = from == compacted;
             if from < compacted {
                 self.remove(slot);
                 self.stream(stream).reserve_compacted_id(id);

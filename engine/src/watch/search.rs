@@ -195,7 +195,7 @@ pub struct Event<'a> {
     /// The put or delete.
     pub record: Record<'a>,
     /// The key's version before the event's revision. It is `None` unless the watcher set `prev_kv`, the key
-    /// existed, and that revision is not compacted.
+    /// existed, and the event is not at the compaction revision.
     pub prev: Option<Record<'a>>,
 }
 
@@ -231,7 +231,7 @@ pub struct Events {
     pub(super) last: Seq,
     /// Runs of records that hold no event, in ascending order.
     pub(super) skips: Option<Arc<[Range<Seq>]>>,
-    /// The compaction revision when the response was built. Previous values from before it are not sent.
+    /// The compaction revision when the response was built. As in etcd, its events have no previous values.
     pub(super) compacted: Revision,
     /// Whether the events start at or after `compacted`.
     ///
@@ -322,9 +322,9 @@ pub(super) fn creates_key(record: &Record<'_>) -> bool {
 
 /// Finds the version that the key of `record` had before that record's revision.
 ///
-/// Returns `End` if the record creates the key, or if the preceding revision is below `compacted`. Any other
-/// previous version existed when the response was built, so the result is `Gap` if it has been reclaimed
-/// since.
+/// Returns `End` if the record creates the key, or belongs to the compaction revision `compacted`. Any other
+/// previous version has been kept for the watcher, even below that revision. The result is `Gap` if it has been
+/// reclaimed since the response was built.
 fn previous<'a>(
     history: &'a Records,
     record: &Record<'a>,
@@ -333,7 +333,7 @@ fn previous<'a>(
     let main = record.main();
     let mut is_creation = creates_key(record);
     seeded!(TombstoneAsPrevKv, is_creation = false);
-    if is_creation || main.0 - 1 < compacted.0 {
+    if is_creation || main == compacted {
         return Ok(SearchResult::End);
     }
     // The transaction may have changed the key more than once, so follow the chain until it leaves this

@@ -64,6 +64,8 @@ pub(super) struct Watcher {
     pub start: Revision,
     /// The effective start revision. Matching ignores changes before it.
     pub min_revision: Revision,
+    /// Whether `min_revision` was the compaction revision when it was set. Nothing has then kept the versions before it.
+    pub starts_at_compaction: bool,
     /// Whether the watcher is synced, unsynced or removed.
     pub state: WatcherState,
     /// Number of items in the stream's queue that refer to this watcher's slot.
@@ -171,6 +173,12 @@ impl Watcher {
     /// Returns whether every matched event has been sent or is queued.
     pub(super) fn is_synced(&self) -> bool {
         matches!(self.state, WatcherState::Synced)
+    }
+
+    /// Returns whether the watcher, which continues at revision `from`, is owed previous values that may be gone. It is
+    /// owed none for the events at the compaction revision `compacted`.
+    pub(super) fn lacks_previous_values(&self, from: Revision, compacted: Revision) -> bool {
+        self.options.prev_kv && self.starts_at_compaction && from == self.min_revision && from < compacted
     }
 
     /// Returns whether a progress notification at `current` may be sent. As in etcd, the watcher must be

@@ -173,13 +173,13 @@ impl WatchClients {
     /// # Errors
     ///
     /// Returns the first violation of a watch guarantee.
-    pub fn verify(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
+    pub fn verify(&mut self, model: &Model, compactions: &[i64], all: bool) -> Result<(), String> {
         for client in &mut self.clients {
             if let Some(watcher) = client.pending.front().filter(|_| all) {
                 return Err(format!("the creation of a watcher was never confirmed: {watcher:?}"));
             }
             for (_, watcher) in &mut client.watchers {
-                watcher.verify(model, compacted, all)?;
+                watcher.verify(model, compactions, all)?;
             }
             client.watchers.retain(|(_, watcher)| !watcher.is_cancelled);
         }

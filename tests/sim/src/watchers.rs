@@ -154,14 +154,14 @@ impl Watcher {
 
     /// Compares the events received since the last verification with `model`.
     ///
-    /// `compacted` is the store's compaction revision. If `all` is true, the stream has been drained, so the
-    /// watcher must have received every event up to the model's revision.
+    /// `compactions` are the revisions at which the store may have been compacted. If `all` is true, the stream has been
+    /// drained, so the watcher must have received every event up to the model's revision.
     ///
     /// # Errors
     ///
     /// Returns a violation if an event is missing, unexpected or wrong, or if a required cancellation is
     /// missing.
-    pub fn verify(&mut self, model: &Model, compacted: i64, all: bool) -> Result<(), String> {
+    pub fn verify(&mut self, model: &Model, compactions: &[i64], all: bool) -> Result<(), String> {
         if self.must_be_cancelled && !self.is_cancelled && all {
             return Err(format!("a watcher from compacted revision {} was not cancelled", self.first));
         }
@@ -196,7 +196,7 @@ impl Watcher {
                         self.first, self.keys, self.received, self.progress_revision, self.compacted
                     ));
                 };
-                self.check_prev(found, model, compacted)?;
+                self.check_prev(found, model, compactions)?;
             }
         }
         if let Some(unexpected) = received.next() {
@@ -216,12 +216,12 @@ impl Watcher {
         !filtered && self.keys.contains(&change.key)
     }
 
-    /// Checks the previous value in an event. It may be absent if the preceding revision has been compacted.
-    fn check_prev(&self, received: &WatchEvent, model: &Model, compacted: i64) -> Result<(), String> {
+    /// Checks the previous value in an event. It may be absent only at the revision of a compaction.
+    fn check_prev(&self, received: &WatchEvent, model: &Model, compactions: &[i64]) -> Result<(), String> {
         let before = received.revision - 1;
         let created = received.change.kv.as_ref().is_some_and(|kv| kv.created == received.revision);
         let expected = model.get(&received.change.key, before).filter(|_| self.prev_kv && !created);
-        let may_lack = before < compacted && received.prev.is_none();
+        let may_lack = received.prev.is_none() && compactions.contains(&received.revision);
         if received.prev.as_ref() == expected || may_lack {
             return Ok(());
         }

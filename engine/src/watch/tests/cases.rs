@@ -200,6 +200,49 @@ fn event_with_reclaimed_previous_value_reports_loss_instead_of_omitting_it() {
 }
 
 #[test]
+fn watcher_that_a_compaction_passes_gets_its_previous_values_or_is_canceled() {
+    for (start, prev_kv, expected) in [
+        (4, true, Some(vec![Some(3), Some(4), None, Some(6)])),
+        (3, true, None),
+        (3, false, Some(vec![None; 5])),
+    ] {
+        let mut world = World::with_chunks(1, 20, usize::MAX, 1 << 20, 4096);
+        for _ in 2..=7 {
+            world.run(&Write::Put(Put { key: b"k", value: &[b'v'; 3000], ..Put::default() })).unwrap();
+        }
+        compact(&mut world, Revision(3));
+        let options = Options { prev_kv, ..Options::default() };
+        let (mut watchers, id) = watching(&world, KeyRange::new(b"k", b"l"), start, options);
+        world.run(&Write::Compact(Compact { revision: 6, physical: false })).unwrap();
+        world.publish();
+        let last = drain_messages(&mut watchers, id, &world).pop().unwrap();
+        let Message::Events(Batch { mut events, .. }) = last else {
+            assert_eq!((last, expected), (Message::Compacted { id: 0, compacted: Revision(6) }, None));
+            continue;
+        };
+        let mut previous = Vec::new();
+        while let Next::Event(event) = events.next(&world.store.view(), &mut Budget(u32::MAX)).unwrap() {
+            previous.push(event.prev.map(|prev| prev.main().0));
+        }
+        assert_eq!(Some(previous), expected);
+    }
+}
+
+#[test]
+fn response_that_ends_before_that_of_etcd_names_its_last_revision() {
+    let mut world = World::with_chunks(1, 20, usize::MAX, 1 << 30, 4096);
+    for _ in 0..900 {
+        let success =
+            [b"a", b"b", b"c", b"d", b"e"].map(|key| Op::Put(Put { key, ..Put::default() })).to_vec();
+        world.run(&Write::Txn(Txn { success, ..Txn::default() })).unwrap();
+    }
+    world.publish();
+    let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"b"), 1, Options::default());
+    assert_eq!(next_batch(&mut watchers, id, &world).revision, Revision(514));
+    assert_eq!(next_batch(&mut watchers, id, &world).revision, Revision(901));
+}
+
+#[test]
 fn frontend_thread_loads_the_history_of_a_range_by_whole_chunks() {
     let mut world = World::new(1, 1 << 20, 0, 0);
     let value = [b'v'; 5000];

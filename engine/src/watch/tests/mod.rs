@@ -251,6 +251,7 @@ impl Model {
             self.clients[client].watchers.remove(&batch.id).expect("the create response precedes events");
         let compacted = batch.events.compacted.0;
         let mut last = 0;
+        let mut revisions = 0;
         loop {
             let (mut budget, mut events) = (self.world.budget(), batch.events.clone());
             let received = self.retry_with_loads(|_, view| {
@@ -278,12 +279,17 @@ impl Model {
             let change = &self.log[watcher.at];
             watcher.at += 1;
             assert_eq!((main, &key, &value), (change.main, &change.key, &change.value), "{watcher:?}");
-            let prev_known = watcher.options.prev_kv && main > compacted;
+            let prev_known = watcher.options.prev_kv && main != compacted;
             assert_eq!(prev, change.before.clone().filter(|_| prev_known), "{change:?}");
+            revisions += u32::from(main > last);
             last = main;
             self.events_received += 1;
         }
         assert!(batch.revision.0 >= last && last > 0);
+        if revisions < self.watchers.config.batch_revisions_max {
+            let next = self.log[watcher.at..].iter().find(|change| wants(&watcher, change));
+            assert!(next.is_none_or(|next| next.main > batch.revision.0), "the header has passed {next:?}");
+        }
         let rest = self.log[watcher.at..].iter().take_while(|change| change.main == last);
         assert_eq!(rest.filter(|change| wants(&watcher, change)).count(), 0, "revision {last} was split");
         self.clients[client].watchers.insert(batch.id, watcher);

@@ -94,6 +94,8 @@ pub struct Checker {
     process_start: BTreeMap<usize, Moment>,
     /// The compaction revision in the last dump.
     compacted: Option<i64>,
+    /// Every revision at which a client has asked for a compaction.
+    pub requested_compactions: Vec<i64>,
     /// Whether the NOSPACE alarm was active in the last dump.
     no_space: bool,
     /// All grants, revocations and renewals from before the last dump.
@@ -121,6 +123,9 @@ impl Checker {
     /// Records that a client sent `request` to `node`. Returns an index that identifies the call until the
     /// next [`Checker::verify`].
     pub fn begin(&mut self, node: usize, request: Request) -> usize {
+        if let Request::Compact(revision) = request {
+            self.requested_compactions.push(revision);
+        }
         self.moment += 1;
         let process_start = self.process_start.get(&node).copied().unwrap_or(0);
         let (started, started_at) = (self.moment, self.now);

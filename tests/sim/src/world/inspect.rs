@@ -209,7 +209,11 @@ impl World {
             if is_quiet || self.now > until {
                 // Events may still be waiting for a disk read, so a failure is final only at the time limit.
                 let mut verified = watch_clients.clone();
-                match verified.verify(self.checker.model(), dump.compacted, serves_watchers(replica)) {
+                match verified.verify(
+                    self.checker.model(),
+                    &self.checker.requested_compactions,
+                    serves_watchers(replica),
+                ) {
                     Ok(()) if is_quiet => {
                         *watch_clients = verified;
                         return Ok(true);
