@@ -208,6 +208,12 @@ impl Route {
 }
 
 impl Method {
+    /// Returns whether the client sends a stream of requests.
+    #[inline]
+    pub(crate) fn has_request_stream(self) -> bool {
+        matches!(self, Method::Watch | Method::LeaseKeepAlive)
+    }
+
     /// Returns whether a call of this method may wait for as long as another client holds a lock or is the leader
     /// of an election.
     pub fn waits_for_other_clients(self) -> bool {

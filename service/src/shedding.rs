@@ -10,7 +10,7 @@
 //! | Call | What happens |
 //! |---|---|
 //! | It waits and has had no effect, such as a read or a write that has not been proposed. | Its stream is refused, so gRPC repeats it. |
-//! | `Watch` | It ends with `UNAVAILABLE`, on which clients resume. |
+//! | `Watch` | It ends with `UNAVAILABLE`, on which clients resume. A new stream ends at its first request. |
 //! | `LeaseKeepAlive` | It continues, because renewals need no disk. It ends if one is overdue, like a write. |
 //! | A write that has been proposed | It fails with an unknown outcome unless it completes within [`GRACE_PERIOD`]. |
 //! | A scan or a streamed response | It continues, unless one read from the disk takes longer than that. |

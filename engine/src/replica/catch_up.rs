@@ -94,6 +94,11 @@ impl WalReader {
         }
     }
 
+    /// Returns a number that grows with each completed read, or `None` if no read is in flight.
+    pub(super) fn progress(&self) -> Option<u64> {
+        (!self.in_flight.is_empty()).then_some(self.last_token_id - self.in_flight.len() as u64)
+    }
+
     pub(super) fn stats(&self, raft: &Raft, wal: &wal::Writer) -> CatchUpStats {
         let WalReader { read_bytes, failed_reads, .. } = *self;
         CatchUpStats {

@@ -143,7 +143,7 @@ impl Replica {
             retention.retry_space();
         }
         if is_tick {
-            health.tick(now, is_repairing, shared, peers, (space, writes));
+            health.tick(now, is_repairing, shared, peers, (space, writes, &self.wal_reader));
         }
         retention.trim_log(now, shared, snapshot_sender, space, peers);
         let lease_timer = leases.handle_timeout(now, &mut shared.events);

@@ -39,10 +39,15 @@ impl LeaderCheck {
         is_due
     }
 
+    /// Returns whether the member has been without a leader for longer than an election takes.
+    pub(crate) fn is_leader_lost(&self) -> bool {
+        self.passed_at.is_some()
+    }
+
     /// Returns whether a call must end with `etcdserver: no leader` now. A call first completes the message
     /// that it is sending, because the client would otherwise see a reset instead of the status.
     pub(crate) fn must_end(&self, call: grpc::CallId, server: &mut Transport) -> bool {
-        self.passed_at.is_some()
+        self.is_leader_lost()
             && server.metadata(call).is_some_and(grpc::Metadata::requires_leader)
             && server.method(call).is_some_and(|method| ROUTES[usize::from(method.0)].kind != RpcKind::Unary)
             && !server.is_sending_message(call)

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::replica::view::ReadStore;
+use engine::replica::view::{ReadStore, StartupPhase};
 use engine::replica::{CallId, Replica, StuckCause};
 use net::grpc::stats::CallTimings;
 use net::grpc::{Code, Status};
@@ -231,7 +231,11 @@ impl OpenCalls {
 
     /// Ends the streams that require a leader if there has been none for `timeout`.
     pub(crate) fn check_leader(&mut self, now: Instant, timeout: Duration, store: &impl ReadStore) {
-        if !self.leader_check.poll(now, store.status().leader.is_some(), timeout) {
+        let status = store.status();
+        // The streams of a member that has not caught up wait for that, as they would for a connection to etcd.
+        if status.startup != StartupPhase::Serving
+            || !self.leader_check.poll(now, status.leader.is_some(), timeout)
+        {
             return;
         }
         // A forwarded call carries the header to the replica thread, which ends it there.

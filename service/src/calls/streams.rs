@@ -191,8 +191,11 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 }
                 self.renew_queued(server)?;
             }
-            (Ok(_), _) => match self.store.status().startup {
+            (Ok(_), state) => match self.store.status().startup {
                 StartupPhase::Starting => {}
+                // The stream is refused when its first request arrives.
+                StartupPhase::Waiting if matches!(state, Some(CallState::AwaitingAuth(stream)) if stream.messages.is_empty()) =>
+                    {}
                 StartupPhase::Waiting => self.open.refuse(call_key, None, server),
                 StartupPhase::Serving => self.replay(server)?,
             },

@@ -14,6 +14,7 @@ use storage::seeded;
 
 use crate::forward::FrontendServer;
 use crate::ids::ClientId;
+use crate::route::{self, Method};
 
 /// The age from which a connection is shut down when one of its calls is refused. Clients reconnect at once, so this
 /// limits the rate of their handshakes.
@@ -106,7 +107,8 @@ impl Transport {
     }
 
     /// Ends a call that has had no effect and no response, so that its client can repeat it on another member.
-    /// A gRPC client does that by itself, even for a write, if the stream is refused. A local call gets `status`.
+    /// A gRPC client does that by itself, even for a write, if the stream is refused. A local call gets `status`. So does
+    /// a call with a request stream, which etcd's clients resume, and whose repetition by grpc-go can end in a bare `EOF`.
     ///
     /// An old connection is shut down first, so that the repetition uses a new one, which a load balancer may send
     /// elsewhere.
@@ -115,7 +117,11 @@ impl Transport {
             Http2(server) => {
                 seeded!(ShedWithoutGoAway, return server.refuse(id));
                 server.shutdown_if_older(REFUSING_CONNECTION_AGE_MAX);
-                server.refuse(id);
+                if server.method(id).map(route::method_of).is_some_and(Method::has_request_stream) {
+                    server.finish(id, status);
+                } else {
+                    server.refuse(id);
+                }
             }
             Local(local, _) => _ = local.finish(status),
             Frontend(frontend) => frontend.refuse(id, status),

@@ -52,23 +52,10 @@ impl Dispatcher {
     ) -> Result<(), ApiError> {
         let (status, method) = (store.status(), route::method_of(id));
         rejection(method, &status).map_or(Ok(()), Err)?;
-        if self.is_stopping && (self.is_suspended || matches!(method, Method::Watch | Method::LeaseKeepAlive))
-        {
+        if self.is_stopping && (self.is_suspended || method.has_request_stream()) {
             return Err(ApiError::Stopped);
         }
-        if self.shedding.cause().is_some() {
-            let is_refused = match method {
-                Method::Watch => true,
-                Method::LeaseKeepAlive => self.is_suspended || status.leader.is_none(),
-                // A client that requires a leader would rather fail than read from a member that has fallen behind.
-                _ => metadata.requires_leader(),
-            };
-            if is_refused || (self.looks_gone() && !is_internal) {
-                return Err(ApiError::Stuck);
-            }
-        }
-        if status.startup == StartupPhase::Waiting && matches!(method, Method::Watch | Method::LeaseKeepAlive)
-        {
+        if self.looks_gone() && !is_internal && !method.has_request_stream() {
             return Err(ApiError::Stuck);
         }
         if is_internal {
@@ -80,10 +67,39 @@ impl Dispatcher {
         let version = metadata.client_api_version().map(std::str::from_utf8).transpose();
         let version = version.map_err(|_| ApiError::InvalidClientApiVersion)?;
         self.counters.client_versions.count(version, route::kind_of(id));
-        if metadata.requires_leader() && status.leader.is_none() {
+        if metadata.requires_leader() { self.require_leader(method, &status) } else { Ok(()) }
+    }
+
+    /// Checks a new call whose client requires a leader.
+    fn require_leader(&self, method: Method, status: &MemberStatus) -> Result<(), ApiError> {
+        // etcd accepts no connection until it has caught up, so its clients never see it without a leader then.
+        if status.startup != StartupPhase::Serving {
+            return Ok(());
+        }
+        let is_shedding = self.shedding.cause().is_some();
+        // The stream may replace one that a stuck member has ended. In etcd, that one would outlast an election.
+        let may_be_resumed = (is_shedding || status.is_peer_stuck) && method.has_request_stream();
+        if status.leader.is_none() && (!may_be_resumed || self.open.leader_check.is_leader_lost()) {
             return Err(ApiError::NoLeader);
         }
+        // Such a client would rather fail than read from a member that has fallen behind.
+        if is_shedding && !method.has_request_stream() {
+            return Err(ApiError::Stuck);
+        }
         Ok(())
+    }
+
+    /// Returns whether a stream of `method` must be refused, now that one of its requests has arrived.
+    ///
+    /// A stream is not refused when it opens. If it ended while grpc-go was repeating it, before the request had been
+    /// written again, that library would report a bare `EOF`, on which etcd's client gives up its watches.
+    #[inline]
+    pub(super) fn refuses_stream(&self, method: Method, store: &impl ReadStore) -> bool {
+        if self.shedding.cause().is_none() {
+            return self.startup == StartupPhase::Waiting && store.status().startup == StartupPhase::Waiting;
+        }
+        // A renewal needs the leader, but no disk.
+        method == Method::Watch || self.looks_gone() || self.is_suspended || store.status().leader.is_none()
     }
 
     /// Ends a new call that has not been admitted because of `error`. [`ApiError::Stuck`] stands for a refusal.

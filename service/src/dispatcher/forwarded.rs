@@ -17,7 +17,7 @@ use super::step::Step;
 use crate::connections::Transport;
 use crate::forward::{ForwardedRequest, RequestBatch};
 use crate::ids::{CallKey, ConnId};
-use crate::route;
+use crate::route::{self, Method};
 use crate::rpc::{ReplicaRequest, Request, StreamAction};
 
 /// The units of work after which the rest of a batch is left for the next iteration. Only the items of streams, whose
@@ -110,13 +110,6 @@ impl Dispatcher {
                 self.charge_step(step.source.client, data.len() + server.output_position() - output_before);
                 return Ok(());
             }
-            ForwardedRequest::Open(head)
-                if self.looks_gone() || (self.is_suspended && self.shedding.cause().is_some()) =>
-            {
-                frontend.open(id, head, data);
-                self.reject(call_key, ApiError::Stuck, server);
-                return Ok(());
-            }
             ForwardedRequest::Open(head) => {
                 let (method, client) = (route::method_of(head.method), head.source.client);
                 frontend.open(id, head, data);
@@ -126,6 +119,10 @@ impl Dispatcher {
             }
             ForwardedRequest::Message => {
                 frontend.on_message(id, data.len());
+                if self.refuses_stream(Method::LeaseKeepAlive, replica) {
+                    self.reject(call_key, ApiError::Stuck, server);
+                    return Ok(());
+                }
                 let action = self.stream(now, call_key, replica).on_message(data)?;
                 self.charge_step(frontend.source(id).client, data.len());
                 action

@@ -175,6 +175,11 @@ impl Dispatcher {
                     }
                     self.open.charge(call_key, server);
                 }
+                grpc::Event::Message { call, method, .. }
+                    if self.refuses_stream(route::method_of(method), store) =>
+                {
+                    self.reject(CallKey { conn, call }, ApiError::Stuck, server);
+                }
                 grpc::Event::Message { call, message, .. } => {
                     let call_key = CallKey { conn, call };
                     let action = self.stream(now, call_key, store).on_message(message)?;

@@ -16,12 +16,20 @@ pub(crate) struct TestCluster {
     pub unreachable_member: Option<MemberId>,
     /// The ID of a member whose incoming entries are held back in `held_messages`.
     pub starved_member: Option<MemberId>,
+    /// The IDs of two members between which all messages are dropped.
+    pub broken_link: Option<[MemberId; 2]>,
     held_messages: Vec<engine::replica::message::Message>,
 }
 
 impl TestCluster {
     pub(crate) fn new(nodes: Vec<Node>) -> TestCluster {
-        TestCluster { nodes, unreachable_member: None, starved_member: None, held_messages: Vec::new() }
+        TestCluster {
+            nodes,
+            unreachable_member: None,
+            starved_member: None,
+            broken_link: None,
+            held_messages: Vec::new(),
+        }
     }
 
     /// Starts members with the IDs 1 to `count`, and runs them until the first has become the leader.
@@ -65,6 +73,9 @@ impl TestCluster {
         }
         for message in messages.into_iter().filter(|message| Some(message.to()) != self.unreachable_member) {
             let to = message.to();
+            if self.broken_link.is_some_and(|ends| ends.contains(&to) && ends.contains(&message.from())) {
+                continue;
+            }
             if let Some(node) = self.nodes.iter_mut().find(|node| node.replica.member() == to) {
                 // A message is rejected only if it is out of date, so the error can be ignored.
                 let _ = node.replica.step(node.now, message);

@@ -21,7 +21,7 @@ use super::node::{Node, ON_FRONTEND};
 use super::{PUT, RANGE, get, put};
 use service::route::Method;
 use service::rpc::concurrency::{self, Winners, cancel::CancelGuard};
-use service::{Delegation, LocalCaller, MemberCall};
+use service::{Delegation, LocalCaller, MemberCall, RpcError};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -29,6 +29,7 @@ const STUCK: &str = "etcdserver: member is stuck; use another member (writes to 
 const TIMED_OUT: &str = "etcdserver: request timed out, because the member is stuck; its outcome is unknown \
                          (writes to the disk do not complete)";
 const REFUSED: Option<StreamEnd> = Some(StreamEnd::Reset(Reason::RefusedStream as u32));
+const REQUIRE_LEADER: &[(&str, &str)] = &[("hasleader", "true")];
 const STEP: Duration = Duration::from_millis(100);
 
 /// A cluster of three, with a client of its leader and one of the follower whose disk will hang.
@@ -97,6 +98,7 @@ impl Scene {
     fn recover(&mut self) {
         self.follower().block_wal(false);
         self.cluster.starved_member = None;
+        self.cluster.run_until_idle();
         self.cluster.run_for(Duration::from_secs(1));
         assert!(!self.is_shedding());
     }
@@ -156,6 +158,75 @@ fn watches_end_with_the_reason() {
 
         scene.recover();
         scene.cluster.call::<pb::PutResponse>(1, client, PUT, &put("a", "1")).unwrap();
+    });
+}
+
+#[test]
+fn new_watch_stream_ends_with_a_status_at_its_first_request() {
+    on_both_threads(|mut scene| {
+        scene.hang();
+        let (client, node) = (scene.client, scene.follower());
+        let [early, late] = [(); 2].map(|()| node.open_stream(client, WATCH, &[]));
+        node.run_until_idle();
+        assert_eq!(node.stream(client, early).end, None);
+        node.send_message(client, early, &watch("a"));
+        node.run_until_idle();
+        assert_eq!(node.take_response::<()>(client, early), Err((14, STUCK.to_owned())));
+        assert!(node.expect_goaway(client));
+
+        scene.recover();
+        let node = scene.follower();
+        node.send_message(client, late, &watch("a"));
+        node.run_until_idle();
+        assert_eq!(node.stream(client, late).status, None);
+        assert!(node.messages::<pb::WatchResponse>(client, late)[0].created);
+    });
+}
+
+#[test]
+fn calls_that_require_a_leader_learn_that_it_is_lost_and_streams_outlast_an_election() {
+    fn error_of_stream(scene: &mut Scene, path: &str, headers: &[(&'static str, &str)]) -> Option<ApiError> {
+        let client = scene.cluster.connect(1);
+        let node = scene.follower();
+        let stream = node.open_stream(client, path, headers);
+        node.send_message(client, stream, &());
+        node.run_until_idle();
+        RpcError::parse(&node.take_response::<()>(client, stream).unwrap_err().1)
+    }
+    on_both_threads(|mut scene| {
+        scene.hang();
+        scene.cluster.broken_link = Some([MemberId(1), MemberId(2)]);
+        while scene.follower().replica.status().leader.is_some() {
+            scene.cluster.run_for(STEP);
+        }
+        let (client, node) = (scene.client, scene.follower());
+        let read = node.send_with(client, RANGE, REQUIRE_LEADER, &get("a"));
+        node.run_until_idle();
+        assert_eq!(node.take_response::<()>(client, read), Err((14, ApiError::NoLeader.to_string())));
+        for expected in [ApiError::Stuck, ApiError::NoLeader] {
+            for path in [WATCH, KEEP_ALIVE] {
+                assert_eq!(error_of_stream(&mut scene, path, REQUIRE_LEADER), Some(expected), "{path}");
+                assert_eq!(error_of_stream(&mut scene, path, &[]), Some(ApiError::Stuck), "{path}");
+            }
+            scene.cluster.run_for(Duration::from_secs(4));
+        }
+    });
+}
+
+#[test]
+fn watch_that_leaves_a_stuck_member_outlasts_an_election() {
+    on_both_threads(|mut scene| {
+        scene.hang();
+        scene.cluster.broken_link = Some([MemberId(1), MemberId(3)]);
+        while scene.cluster.nodes[2].replica.status().leader.is_some() {
+            scene.cluster.run_for(STEP);
+        }
+        let client = scene.cluster.connect(2);
+        let node = &mut scene.cluster.nodes[2];
+        let stream = node.open_stream(client, WATCH, REQUIRE_LEADER);
+        node.send_message(client, stream, &watch("a"));
+        node.run_until_idle();
+        assert!(node.messages::<pb::WatchResponse>(client, stream)[0].created);
     });
 }
 

@@ -23,6 +23,7 @@ use raft::{Evidence, LogIndex, MemberId, Raft};
 use storage::disk::{Outcome, Output, Owner};
 use storage::seeded;
 
+use super::catch_up::WalReader;
 use super::condition::{Condition, HealthReport, Majority, StuckCause};
 use super::message::{HealthBody, LARGE_MESSAGE_BYTES};
 use super::peers::Peers;
@@ -71,6 +72,8 @@ pub struct Health {
     closed_for: Duration,
     /// Whether a peer had reported a majority without this member at the last tick.
     is_replaceable: bool,
+    /// Whether a valid report says that its sender is stuck.
+    is_peer_stuck: bool,
     /// The time for which this member has had no leader, and has heard too few voters to elect one.
     isolated_for: Duration,
     shedding: Option<Shedding>,
@@ -113,6 +116,7 @@ impl Health {
             is_outpaced: false,
             closed_for: Duration::ZERO,
             is_replaceable: false,
+            is_peer_stuck: false,
             isolated_for: Duration::ZERO,
             shedding: None,
         }
@@ -148,6 +152,12 @@ impl Health {
     #[inline]
     pub(super) fn is_replaceable(&self) -> bool {
         self.is_replaceable
+    }
+
+    /// Returns whether another member is stuck.
+    #[inline]
+    pub(super) fn is_peer_stuck(&self) -> bool {
+        self.is_peer_stuck
     }
 
     /// Returns whether this member is stuck because it cannot store or apply entries.
@@ -224,6 +234,8 @@ impl Health {
         {
             shedding.catch_up_to = shedding.catch_up_to.max(commit);
         }
+        // The clients of that member arrive before the next tick.
+        self.is_peer_stuck |= report.condition.stuck().is_some();
         self.reports.on_report(now, peer, report);
     }
 
@@ -251,12 +263,13 @@ impl Health {
         is_repairing: bool,
         shared: &mut SharedState,
         peers: &mut Peers,
-        (space, writes): (&Space, &Writes),
+        (space, writes, wal_reader): (&Space, &Writes, &WalReader),
     ) {
         let members = shared.store.members();
         self.reports.expire(now, |peer| members.is_removed(peer) || peers.liveness().has_closed(peer));
+        self.is_peer_stuck = self.reports.conditions().any(|(_, condition)| condition.stuck().is_some());
         self.tick_wal(shared);
-        let mut stages = self.observe(now, is_repairing, space.is_disk_full(), shared, writes);
+        let mut stages = self.observe(now, is_repairing, space.is_disk_full(), shared, writes, wal_reader);
         seeded!(IgnoreFullDisk, stages.is_disk_full = false);
         seeded!(IgnoreHungWal, stages.wal_operations = None);
         seeded!(IgnoreHungHistory, stages.history = None);
@@ -304,6 +317,7 @@ impl Health {
         is_disk_full: bool,
         shared: &SharedState,
         writes: &Writes,
+        wal_reader: &WalReader,
     ) -> Stages {
         let SharedState { config, raft, log, loader, applies, .. } = shared;
         let is_wal_pending = log.durable() < log.position();
@@ -331,7 +345,7 @@ impl Health {
             wal_pending: log.durable().0..log.position().0,
             history: (is_active && shared.exceeds_unwritten_limit()).then_some(self.history_write_count),
             apply: applies.progress().filter(|_| is_active && !shared.is_history_behind()),
-            loads: loader.progress().filter(|_| is_active),
+            loads: loader.progress().or(wal_reader.progress()).filter(|_| is_active),
             // A member that holds back its input has a reason of its own, which the stages above measure.
             receive: (is_active && is_behind && !shared.needs_backpressure())
                 .then_some(raft.commit_index().0 + stored.0 + self.receive_count),

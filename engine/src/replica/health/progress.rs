@@ -36,7 +36,7 @@ pub(super) struct Stages {
     /// The writing of the history, once so much is unwritten that it holds up entries.
     pub history: Stage,
     pub apply: Stage,
-    /// The loads for which requests wait.
+    /// The loads for which requests wait, or else the reads of the WAL for lagging followers.
     pub loads: Stage,
     /// The arrival of entries that a peer knows to be committed.
     pub receive: Stage,

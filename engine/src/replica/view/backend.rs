@@ -60,6 +60,8 @@ pub struct MemberStatus {
     pub is_auth_changing: bool,
     /// The reason for which the member sheds its clients; see [`Health::shedding`](crate::replica::Health::shedding).
     pub shedding: Option<StuckCause>,
+    /// Whether another member is stuck, so that its clients may be moving to this one.
+    pub is_peer_stuck: bool,
     /// Whether a majority of the voters makes progress without this member, according to the peers' reports.
     pub is_replaceable: bool,
     /// The newest compaction whose reclaim is urgent; see [`expedite_reclaim`](crate::replica::RetentionHandle::expedite_reclaim). Clients that

@@ -187,6 +187,12 @@ impl HealthChecker {
         let (condition, faults) = (replica.health().condition(), self.faults_of(truth, node));
         // A repaired member waits until the leader sends entries again, and may then need a whole snapshot.
         let is_catching_up = !faults.is_empty() && !truth.faults.is_faulty(node);
+        // A member that installs a snapshot has dropped the work that waited for its disk, and measures only whether the
+        // installation advances. Its clients see no difference as long as it sheds them.
+        let is_installing = replica.mode().is_installing() && replica.health().shedding().is_some();
+        if is_installing && truth.is_disk_blocked(node, Duration::ZERO) {
+            return Ok(());
+        }
         let Some(cause) = condition.stuck() else {
             // A new leader may have a working link to the member, which then needs time to catch up.
             let is_reconnected = truth.is_recovering()

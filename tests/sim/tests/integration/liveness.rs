@@ -18,6 +18,16 @@ fn second_fault_does_not_hide_a_faulty_link() {
 }
 
 #[test]
+fn leader_is_stuck_if_its_read_for_a_lagging_follower_hangs() {
+    liveness::run(7_001_084).unwrap();
+}
+
+#[test]
+fn member_with_a_hung_read_keeps_shedding_while_it_installs_a_snapshot() {
+    liveness::run(7_001_382).unwrap();
+}
+
+#[test]
 fn liveness_run_is_deterministic() {
     let trace = || {
         let mut world = liveness::world(0);
