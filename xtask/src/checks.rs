@@ -136,6 +136,7 @@ pub(crate) fn quick() -> Vec<Check> {
         check("simulator/disk-faults", program("sim", &["--disk-faults", "0..60"])),
         check("simulator/recovery", program("sim", &["--recovery", "0..300"])),
         check("simulator/operator", program("sim", &["--operator", "0..600"])),
+        check("simulator/old-copies", program("sim", &["--old-copies", "0..300"])),
     ]
 }
 
@@ -317,9 +318,11 @@ fn simulator_checks() -> Vec<Check> {
         "seeded-bugs",
     ]);
     let long_runs = Step::cargo(["test", "--workspace", "--test", "long_runs"]);
-    let runs: [(&str, &[&str]); 15] = [
+    let runs: [(&str, &[&str]); 17] = [
         ("liveness", &["--liveness", "0..5000"]),
         ("operator", &["--operator", "0..20000"]),
+        ("old-copies", &["--old-copies", "0..5000"]),
+        ("new-seeds", &["--new-seeds"]),
         ("seeded-bugs", &["--bugs"]),
         // `long_runs` has the first seeds of a single member and of a cluster.
         ("cluster", &["--cluster", "135..300"]),

@@ -33,6 +33,7 @@
 //! - [`liveness`] leaves faults in place, and requires the healthy members to serve the clients.
 //! - [`directed`] steers a cluster into situations that random faults rarely produce.
 //! - [`operator`] restores, imports and wipes members. It has its own event loop and checks.
+//!   [`operator::old_copies`] puts a majority back to old copies of its disks.
 //! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
 //!   [`fairness::writers`] sends floods of costly writes to replica threads whose work takes time.
 //! - [`links`] runs the state machines of the peer connections over slow, distant and proxied links.
@@ -57,7 +58,8 @@
 //! - [`scheduler_checker`] checks the work in each event-loop iteration.
 //! - [`hash`] computes the expected `HashKV` result, and [`compaction_hashes`] compares members' hashes.
 //!
-//! [`trace`], [`coverage`], [`outcome`] and [`parallel`] record and summarize runs.
+//! [`trace`], [`coverage`], [`outcome`] and [`parallel`] record and summarize runs. [`new_seeds`] chooses the seeds of
+//! the nightly run.
 
 pub mod auth_checker;
 #[cfg(feature = "seeded-bugs")]
@@ -84,6 +86,7 @@ pub mod liveness;
 pub mod memory_checker;
 pub mod model;
 pub mod network;
+pub mod new_seeds;
 pub mod operator;
 pub mod outcome;
 pub mod parallel;

@@ -2,19 +2,20 @@
 
 use std::ops::Range;
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use clap::Parser;
 use sim::cluster::{self, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::directed::{self, Progress, Scenario};
 use sim::fairness::writers;
+use sim::operator::old_copies::{self, Fate};
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
 use sim::trace::{Trace, abbreviate};
 use sim::world::{RunError, World};
-use sim::{catch_up, fairness, faults, links, liveness, operator};
+use sim::{catch_up, fairness, faults, links, liveness, new_seeds, operator};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -74,6 +75,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     operator: Option<SeedSelection>,
 
+    /// Run seeds in which a majority is put back to old copies of its disks, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    old_copies: Option<SeedSelection>,
+
     /// Run seeds in which hostile clients attack every method, or run one and print its trace
     ///
     /// Each seed runs only once.
@@ -107,6 +114,12 @@ struct Args {
     /// Run every directed scenario with a range of seeds, or run one scenario and print its trace
     #[arg(long, value_name = "A..B|NAME:N", value_parser = parse_directed_selection)]
     directed: Option<DirectedSelection>,
+
+    /// Run seeds of every kind that only DAY has, and print the command that replays each failure [default: today]
+    ///
+    /// DAY is the number of days since 1970-01-01 in UTC.
+    #[arg(long, value_name = "DAY")]
+    new_seeds: Option<Option<u32>>,
 
     /// Run the single-member fault campaigns, each with about N injection points [default: as in CI]
     #[arg(long, value_name = "N")]
@@ -157,6 +170,10 @@ fn main() -> ExitCode {
         Args { recovery: Some(SeedSelection::Many(seeds)), .. } => run_recoveries(seeds),
         Args { operator: Some(SeedSelection::One(seed)), .. } => print_operator_trace(seed),
         Args { operator: Some(SeedSelection::Many(seeds)), .. } => run_operators(seeds),
+        Args { old_copies: Some(SeedSelection::One(seed)), .. } => {
+            print_network_trace("old-copies", seed, old_copies::run)
+        }
+        Args { old_copies: Some(SeedSelection::Many(seeds)), .. } => run_old_copies(seeds),
         Args { fairness: Some(SeedSelection::One(seed)), .. } => {
             print_trace(fairness::world(seed), seed, fairness::run_in)
         }
@@ -189,6 +206,7 @@ fn main() -> ExitCode {
             })
         }
         Args { directed: Some(DirectedSelection::All(seeds)), .. } => run_directed(seeds),
+        Args { new_seeds: Some(day), .. } => run_new_seeds(day.unwrap_or_else(today)),
         Args { faults: Some(points), .. } => run_faults(points),
         Args { bugs: Some(names), .. } => find_bugs(names.as_deref()),
         _ => run_seeds(DEFAULT_SEEDS) & run_faults(None),
@@ -348,8 +366,53 @@ fn run_operators(seeds: Range<u64>) -> bool {
     failed == 0
 }
 
-/// Runs one links or twins seed and prints its trace and any failure. Returns whether it passed.
-fn print_network_trace(label: &str, seed: u64, run: fn(u64, &mut Trace) -> Result<(), String>) -> bool {
+/// Runs a range of seeds with old copies, and prints the failures and the fates of the late members. Returns whether
+/// all runs passed.
+fn run_old_copies(seeds: Range<u64>) -> bool {
+    let (start, mut fates, mut failed) = (Instant::now(), Vec::new(), 0);
+    let run = |seed| old_copies::run(seed, &mut Trace::default());
+    run_all(seeds.clone(), run, |seed, result| match result {
+        Ok(passed) => fates.extend(passed),
+        Err(error) => {
+            println!("old-copies {seed}: {error}");
+            failed += 1;
+        }
+    });
+    let [caught_up, stopped, unnoticed] = [Fate::CaughtUp, Fate::Stopped, Fate::Unnoticed]
+        .map(|fate| fates.iter().filter(|other| **other == fate).count());
+    println!(
+        "sim: {caught_up} late members caught up, {stopped} stopped, and {unnoticed} diverged unnoticed"
+    );
+    println!("sim: ran {} old-copies seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
+}
+
+/// Runs the seeds of `day`, and prints the failures and their number for each kind. Returns whether all runs passed.
+fn run_new_seeds(day: u32) -> bool {
+    let mut success = true;
+    for kind in new_seeds::KINDS {
+        let (start, seeds, mut failed) = (Instant::now(), kind.seeds(day), 0);
+        run_all(seeds.clone(), kind.run, |seed, result| {
+            if let Err(error) = result {
+                println!("{} {seed}: {}", kind.option, abbreviate(&error));
+                println!("  replay it with: {}", kind.replay_command(seed));
+                failed += 1;
+            }
+        });
+        println!("sim: ran {} {seeds:?}, {failed} failed, {:.1?}", kind.option, start.elapsed());
+        success &= failed == 0;
+    }
+    success
+}
+
+/// Returns the number of days since 1970-01-01 in UTC.
+fn today() -> u32 {
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    (elapsed.as_secs() / (24 * 60 * 60)) as u32
+}
+
+/// Runs one seed of a kind that has no [`World`], and prints its trace and any failure. Returns whether it passed.
+fn print_network_trace<T>(label: &str, seed: u64, run: fn(u64, &mut Trace) -> Result<T, String>) -> bool {
     let mut trace = Trace::default();
     trace.lines = Some(Vec::new());
     let outcome = run(seed, &mut trace);

@@ -20,6 +20,9 @@ use crate::call::FIRST_MEMBER_ID;
 /// The maximum number of cache misses while a store is read.
 const MISSES_MAX: usize = 10_000;
 
+/// The ID of a linearizable read. No put has that number.
+pub(super) const READ_CALL: CallId = CallId(1 << 40);
+
 /// Returns the member ID of the host with the index `host`.
 pub(crate) fn id_of(host: usize) -> u64 {
     FIRST_MEMBER_ID + host as u64
@@ -45,6 +48,8 @@ pub(crate) struct Directory {
     pub has_held_data: bool,
     /// Whether a fault or the operator has changed a file, so that the member may report damage.
     pub may_be_damaged: bool,
+    /// Whether the log has entries that a majority has lost, so that the member may stop as diverged.
+    pub may_diverge: bool,
     /// The file that the operator has moved out of the directory, with its contents.
     pub aside: Option<(FileName, Vec<u8>)>,
     /// Whether the member has started without a part of its WAL, after which only an export uses a segment that is put
@@ -82,12 +87,14 @@ pub(crate) struct Process {
     /// The index that a repaired store must have applied before it is read, or 0. A rebuild may anticipate a
     /// compaction in the WAL, and the server admits no client until it has replayed that.
     pub replay_end: u64,
+    /// Whether the replica has let the linearizable read [`READ_CALL`] proceed.
+    pub has_read: bool,
 }
 
 impl Process {
     /// Creates the process of a `replica` that was opened at `now`.
     pub(crate) fn new(replica: Replica, now: Instant) -> Process {
-        Process { replica, timer: now, has_input: true, refusals: Vec::new(), replay_end: 0 }
+        Process { replica, timer: now, has_input: true, refusals: Vec::new(), replay_end: 0, has_read: false }
     }
 }
 

@@ -112,7 +112,7 @@ impl KnownData {
 }
 
 /// The known data of all foundings of a run.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct KnownFoundings(BTreeMap<u64, KnownData>);
 
 impl KnownFoundings {

@@ -19,6 +19,7 @@ pub(crate) mod known_data;
 mod links;
 mod markers;
 mod mistakes;
+pub mod old_copies;
 mod site;
 #[cfg(test)]
 mod tests;

@@ -21,7 +21,7 @@ use storage::disk::mem::MemDisk;
 use storage::disk::pcg::Pcg;
 use storage::sched::Policy;
 
-use super::host::{Directory, Host, Process, id_of, member_of};
+use super::host::{Directory, Host, Process, READ_CALL, id_of, member_of};
 use super::known_data::{Contents, KEY_COUNT, KnownFoundings, Version};
 use super::links::Link;
 use super::markers::{FailedWrites, MarkerCoverage, breaks_rollback};
@@ -329,6 +329,10 @@ impl Site {
             Err(error) if error.is_damage() => {
                 return Err(format!("an intact store was quarantined on host {host}: {error}"));
             }
+            Err(Fatal::Diverged(index)) if self.hosts[host].directory.may_diverge => {
+                self.log(host, format_args!("has diverged at index {index}"));
+                self.stop(host);
+            }
             Err(error) => return Err(format!("the process exited on host {host}: {error}")),
         }
         Ok(None)
@@ -344,8 +348,9 @@ impl Site {
         }
         // A provisional identifier does not say which log the member follows.
         let founding = self.hosts[host].founding().filter(|founding| !founding.is_provisional());
-        let Process { replica, refusals, .. } = self.hosts[host].process.as_mut().expect("it runs");
+        let Process { replica, refusals, has_read, .. } = self.hosts[host].process.as_mut().expect("it runs");
         while let Some(event) = replica.poll_event() {
+            *has_read |= matches!(event, Event::Resume { call: READ_CALL });
             if let Event::Applied { call, result, .. } = event
                 && let Some(version) = self.pending.remove(&call.0)
                 && let (Ok(Response::Put(put)), Some(founding)) = (result, founding)

@@ -1,6 +1,8 @@
 //! A few runs of the operator scenario. `cargo xtask sim --operator` runs many more.
 
+use sim::operator::old_copies::{self, Fate};
 use sim::operator::{self, Site};
+use sim::trace::Trace;
 
 #[test]
 fn operator_runs_pass_and_are_deterministic() {
@@ -45,4 +47,11 @@ fn export_may_end_with_an_uncommitted_entry_that_a_later_leader_replaced() {
 #[test]
 fn cluster_heals_if_only_the_member_that_is_still_damaged_gets_its_index_back() {
     operator::run(13_962).unwrap();
+}
+
+#[test]
+fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
+    let fates: Vec<Fate> =
+        (0..20).flat_map(|seed| old_copies::run(seed, &mut Trace::default()).unwrap()).collect();
+    assert!(fates.contains(&Fate::CaughtUp) && fates.contains(&Fate::Stopped), "{fates:?}");
 }

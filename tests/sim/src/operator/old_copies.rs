@@ -1,0 +1,242 @@
+//! Puts a majority of the members, or all of them, back to copies of their disks that have different ages.
+//!
+//! 1. A healthy cluster takes writes and changes its leader, and each disk is copied at some point.
+//! 2. All members stop and get their copies, except for a minority that may keep its disks.
+//! 3. A bare majority starts, and serves.
+//! 4. The *late* members start, while clients write to the majority or while nobody does.
+//!
+//! The majority must keep its leader and its writes. A late member that has committed entries which the majority never
+//! had must acknowledge none in their place, serve no linearizable read, stop as diverged, and keep its data. Any other
+//! must catch up. The exceptions are the divergences that terms and indexes do not show.
+
+use std::time::Duration;
+
+use engine::replica::{ReadStart, Replica};
+use raft::{LogIndex, MemberId, Term};
+
+use super::host::{Directory, READ_CALL, id_of};
+use super::known_data::KnownFoundings;
+use super::site::Site;
+use super::{CONVERGENCE_TIME_MAX, has_leader};
+use crate::outcome::Outcome;
+use crate::trace::Trace;
+use crate::world::RunError;
+
+/// The number of times at which disks may be copied.
+const AGE_COUNT: u64 = 4;
+
+/// The time for which the cluster is observed with its late members. It is several stuck timeouts.
+const OBSERVATION_TIME: Duration = Duration::from_secs(7);
+
+/// What has become of a late member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// It had committed nothing that the majority lacked, and has caught up.
+    CaughtUp,
+    /// It has stopped as diverged.
+    Stopped,
+    /// It has diverged, but terms and indexes did not show that.
+    Unnoticed,
+}
+
+/// The healthy cluster at one time.
+struct Age {
+    directories: Vec<Directory>,
+    known: KnownFoundings,
+    last_index: LogIndex,
+    revision: i64,
+}
+
+/// A member that has started after the majority.
+struct LateMember {
+    host: usize,
+    /// The revision of its copy.
+    revision: i64,
+    /// The index of the last entry that its copy shows to be committed.
+    commit: LogIndex,
+    /// The indexes and terms of the entries that the majority never had, from the last committed one on.
+    own_entries: Vec<(LogIndex, Term)>,
+    /// Whether the leader has been in a state that hides the divergence.
+    is_hidden: bool,
+}
+
+/// Runs the scenario for `seed`, records it in `trace`, and returns the fate of each late member.
+///
+/// # Errors
+///
+/// Returns the failure message if a check fails or the code panics.
+pub fn run(seed: u64, trace: &mut Trace) -> Result<Vec<Fate>, String> {
+    let mut site = Site::new(seed);
+    // The check would rightly raise its alarm for an unnoticed divergence.
+    site.config.corruption_checks = Default::default();
+    site.trace = std::mem::take(trace);
+    let mut fates = Vec::new();
+    let outcome = Outcome::run_strict(|| {
+        fates = run_in(&mut site).map_err(RunError::Violation)?;
+        Ok(())
+    });
+    *trace = site.trace;
+    outcome.into_result().map(|_| fates)
+}
+
+fn run_in(site: &mut Site) -> Result<Vec<Fate>, String> {
+    site.require_convergence(None)?;
+    let ages = (0..AGE_COUNT).map(|_| grow_older(site)).collect::<Result<Vec<_>, _>>()?;
+    let hosts = site.shuffled_members();
+    let (majority, late_hosts) = hosts.split_at(hosts.len() / 2 + 1);
+    let mut put_back = |host: usize, age_count: u64| {
+        let age = &ages[site.rng.below(age_count).max(site.rng.below(age_count)) as usize];
+        let how = format!("is put back to index {}", age.last_index);
+        site.replace_directory(host, age.directories[host].clone(), &how);
+        age
+    };
+    let copies = majority.iter().map(|host| put_back(*host, AGE_COUNT - 1));
+    let common = copies.max_by_key(|age| age.last_index).expect("a majority has members");
+    let late_ages: Vec<&Age> = late_hosts.iter().map(|host| put_back(*host, AGE_COUNT)).collect();
+    site.foundings = common.known.clone();
+    site.members = majority.to_vec();
+    site.heal()?;
+    wait_for_leader(site)?;
+    if site.rng.one_in(2) {
+        site.write_some()?;
+    }
+
+    let mut late = Vec::new();
+    for (host, age) in late_hosts.iter().zip(late_ages) {
+        late.push(LateMember::start(site, *host, age, common.last_index)?);
+    }
+    observe(site, &mut late, common.last_index)?;
+    site.write_some()?;
+    let fates =
+        late.iter().map(|member| member.fate(site, common.last_index)).collect::<Result<Vec<_>, _>>()?;
+
+    site.members = (0..hosts.len()).collect();
+    for (member, fate) in late.iter().zip(&fates) {
+        if *fate != Fate::CaughtUp {
+            site.wipe(member.host);
+        }
+    }
+    site.require_convergence(None)?;
+    Ok(fates)
+}
+
+/// Lets the cluster take writes, sometimes with an election before or after them, and then copies all disks.
+fn grow_older(site: &mut Site) -> Result<Age, String> {
+    for _ in 0..1 + site.rng.below(3) {
+        if site.rng.one_in(3) {
+            let leader = wait_for_leader(site)?;
+            site.stop(leader);
+            site.require_convergence(None)?;
+        } else {
+            site.serve()?;
+        }
+    }
+    let healthy = site.require_convergence(None)?;
+    Ok(Age {
+        directories: site.hosts.iter().map(|host| host.directory.clone()).collect(),
+        known: site.foundings.clone(),
+        last_index: replica(site, 0)?.raft().last_index(),
+        revision: healthy.contents.revision,
+    })
+}
+
+fn replica(site: &Site, host: usize) -> Result<&Replica, String> {
+    site.hosts[host].replica().ok_or_else(|| format!("host {host} has stopped: {}", site.describe()))
+}
+
+/// Waits until all members have applied an entry of their leader's term, and returns the host of that leader.
+fn wait_for_leader(site: &mut Site) -> Result<usize, String> {
+    let until = site.now + CONVERGENCE_TIME_MAX;
+    while site.now < until {
+        site.step()?;
+        let is_current = |replica: &Replica| replica.published().term == replica.raft().term().0;
+        let serves =
+            |host: &usize| has_leader(&site.hosts[*host]) && replica(site, *host).is_ok_and(is_current);
+        let leads = |host: &&usize| replica(site, **host).is_ok_and(|replica| replica.raft().is_leader());
+        if let Some(leader) = site.members.iter().find(leads).filter(|_| site.members.iter().all(serves)) {
+            return Ok(*leader);
+        }
+    }
+    Err(format!("the majority has no leader: {}", site.describe()))
+}
+
+/// Runs the cluster with its `late` members, and checks it after each step. The logs are equal up to `common_index`.
+fn observe(site: &mut Site, late: &mut [LateMember], common_index: LogIndex) -> Result<(), String> {
+    let leader = wait_for_leader(site)?;
+    let term = replica(site, leader)?.raft().term();
+    let has_traffic = site.rng.one_in(2);
+    let until = site.now + OBSERVATION_TIME;
+    while site.now < until {
+        if has_traffic && site.rng.one_in(20) {
+            let host = site.pick_member();
+            site.write(host);
+        }
+        site.step()?;
+        for &host in &site.members {
+            let replica = replica(site, host)?;
+            if let Some(cause) = replica.health().condition().stuck() {
+                return Err(format!("host {host} of the majority is stuck: {cause}"));
+            }
+            if replica.raft().term() != term {
+                return Err(format!("the majority has lost its leader: {}", site.describe()));
+            }
+        }
+        for member in late.iter_mut() {
+            member.check(site, leader, common_index)?;
+        }
+    }
+    Ok(())
+}
+
+impl LateMember {
+    /// Starts the member on `host`, which has a copy of `age`. Like the server, it begins with a linearizable read.
+    fn start(site: &mut Site, host: usize, age: &Age, common_index: LogIndex) -> Result<LateMember, String> {
+        site.start(host)?;
+        let raft = replica(site, host)?.raft();
+        let commit = raft.commit_index();
+        let own_indexes = (commit.max(common_index.next()).0..=raft.last_index().0).map(LogIndex);
+        let own_entries = own_indexes.filter_map(|index| Some((index, raft.term_at(index)?))).collect();
+        site.hosts[host].directory.may_diverge = age.last_index > common_index;
+        let replica = site.hosts[host].replica_mut().expect("it runs");
+        assert_eq!(replica.read_index(site.now, READ_CALL), ReadStart::Waiting);
+        Ok(LateMember { host, revision: age.revision, commit, own_entries, is_hidden: false })
+    }
+
+    /// Checks that a diverged member counts for nothing and serves no read, unless the leader's log hides the divergence.
+    fn check(&mut self, site: &Site, leader: usize, common_index: LogIndex) -> Result<(), String> {
+        let Some(process) = &site.hosts[self.host].process else { return Ok(()) };
+        let raft = replica(site, leader)?.raft();
+        let has_equal_entry = self.own_entries.iter().any(|&(index, term)| raft.term_at(index) == Some(term));
+        let may_send_snapshot =
+            raft.first_index() > common_index.next() && raft.applied_index() >= self.commit;
+        self.is_hidden |= has_equal_entry || (may_send_snapshot && !self.own_entries.is_empty());
+        if self.is_hidden || self.commit <= common_index {
+            return Ok(());
+        }
+        if process.has_read {
+            return Err(format!("the diverged host {} has served a linearizable read", self.host));
+        }
+        match raft.matched(MemberId(id_of(self.host))) {
+            Some(index) if index > common_index => {
+                Err(format!("the diverged host {} has acknowledged entry {index}, which it lacks", self.host))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn fate(&self, site: &mut Site, common_index: LogIndex) -> Result<Fate, String> {
+        if site.hosts[self.host].process.is_none() {
+            let kept = site.export(self.host, false)?.contents.revision;
+            if kept != self.revision {
+                return Err(format!("host {} has kept revision {kept}, not {}", self.host, self.revision));
+            }
+            Ok(Fate::Stopped)
+        } else if self.is_hidden {
+            Ok(Fate::Unnoticed)
+        } else if self.commit <= common_index {
+            Ok(Fate::CaughtUp)
+        } else {
+            Err(format!("host {} does not notice that it has diverged: {}", self.host, site.describe()))
+        }
+    }
+}
