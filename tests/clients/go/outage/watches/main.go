@@ -89,7 +89,7 @@ func main() {
 	if !input.Scan() {
 		log.Fatal("the input has ended during the recovery")
 	}
-	printCounts(groups, func(w *watch) bool { return w.hasEndedForGood.Load() })
+	printCounts(groups, func(w *watch) bool { return w.hasEnded.Load() })
 }
 
 // writer changes the watched key through a healthy member.

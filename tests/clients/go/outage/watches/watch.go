@@ -2,12 +2,10 @@ package main
 
 import (
 	"context"
-	"errors"
 	"log"
 	"sync/atomic"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -21,8 +19,6 @@ type watch struct {
 	// revision is the revision of the last event.
 	revision atomic.Int64
 	hasEnded atomic.Bool
-	// hasEndedForGood is set by every end but a "no leader" that the watch has asked for.
-	hasEndedForGood atomic.Bool
 }
 
 // openWatch returns a watch that begins on the member with the given ID.
@@ -53,8 +49,6 @@ func (w *watch) follow(responses clientv3.WatchChan) {
 		}
 	}
 	log.Printf("a watch on %v (leader required: %t) has ended: %v", w.endpoints, w.requiresLeader, err)
-	wasTold := w.requiresLeader && errors.Is(err, rpctypes.ErrNoLeader)
-	w.hasEndedForGood.Store(!wasTold)
 	w.hasEnded.Store(true)
 }
 
