@@ -3,7 +3,7 @@
 //! 1. A healthy cluster takes writes and changes its leader, and each disk is copied at some point.
 //! 2. All members stop and get their copies, except for a minority that may keep its disks.
 //! 3. A bare majority starts, and serves.
-//! 4. The *late* members start, while clients write to the majority or while nobody does.
+//! 4. The *late* members start, while clients write to the majority or while it is idle.
 //!
 //! The majority must keep its leader and its writes. A late member that has committed entries which the majority never
 //! had must acknowledge none in their place, serve no linearizable read, stop as diverged, and keep its data. Any other
@@ -28,7 +28,7 @@ const AGE_COUNT: u64 = 4;
 /// The time for which the cluster is observed with its late members. It is several stuck timeouts.
 const OBSERVATION_TIME: Duration = Duration::from_secs(7);
 
-/// What has become of a late member.
+/// The outcome of a run for one late member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// It had committed nothing that the majority lacked, and has caught up.
