@@ -117,6 +117,9 @@ const USE_CERTIFIED_NAME: &str =
     "In --endpoints, use a name or an address that the server's certificate lists.";
 const USE_OTHER_MEMBER: &str =
     "Add the client URL of another member to --endpoints. `kontiki status` then shows the whole cluster.";
+const START_OTHER_MEMBERS: &str = "The member needs a majority of its cluster for that, and its log names the members that it \
+    cannot reach. Start them, or add the client URL of one that serves to --endpoints. A member without data reports its \
+    status only to a client certificate of the user root.";
 const ONLY_HTTP: &str = "The member responds to HTTP there. If that is one of its --listen-client-http-urls, \
                          add a client URL to --endpoints.";
 const NO_TLS: &str = "The server does not seem to use TLS on this port. Try an http:// endpoint.";
@@ -190,8 +193,8 @@ impl RequestError {
 
     /// Returns a sentence that says what to try.
     fn advice(&self) -> Option<&'static str> {
-        if self.refusal.is_some() {
-            return Some(USE_OTHER_MEMBER);
+        if let Some(refusal) = &self.refusal {
+            return Some(if refusal.is_starting { START_OTHER_MEMBERS } else { USE_OTHER_MEMBER });
         }
         let error = self.error.cause();
         let message = error.to_string();

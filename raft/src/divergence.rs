@@ -45,7 +45,7 @@ struct Conflict {
     leader_term: Term,
 }
 
-/// A commit index from before the current leader, which that leader is not yet known to have reached.
+/// A commit index from before the current connection to the leader, which that leader is not yet known to have reached.
 #[derive(Clone, Copy, Debug)]
 struct UnconfirmedCommit {
     index: LogIndex,
@@ -74,6 +74,14 @@ impl Raft {
         let index = self.log.commit();
         let unconfirmed = UnconfirmedCommit { index, first_round: self.reads.closed().next() };
         self.divergence.unconfirmed = self.is_from_leader(index).then_some(unconfirmed);
+    }
+
+    /// Makes the leader confirm the commit index again if it is `peer`. While this member was suspended, that leader
+    /// may have been put back to an older copy, and have won the same term a second time.
+    pub(crate) fn on_connection_changed(&mut self, peer: MemberId) {
+        if self.leader == Some(peer) {
+            self.await_commit_confirmation();
+        }
     }
 
     /// Returns whether this member must not rely on the log of its current leader.
@@ -107,19 +115,24 @@ impl Raft {
         self.divergence.unconfirmed.take_if(|unconfirmed| unconfirmed.index <= leader_commit);
     }
 
-    /// Compares the read index that the leader has confirmed for `round` with the committed entries.
+    /// Compares the read index that the leader has confirmed for `round` with the committed entries, and returns whether
+    /// reads may be served at it.
     ///
     /// A read index covers every entry that was committed when it was requested, and its own entry is of the leader's
     /// term.
-    pub(crate) fn compare_read_index(&mut self, round: ReadRound, index: LogIndex) {
-        if let Some(unconfirmed) = self.divergence.unconfirmed
-            && round >= unconfirmed.first_round
-            && index < unconfirmed.index
+    pub(crate) fn check_read_index(&mut self, round: ReadRound, index: LogIndex) -> bool {
+        if let Some(unconfirmed) = self.divergence.unconfirmed.filter(|unconfirmed| index < unconfirmed.index)
         {
-            self.divergence.proven_at.get_or_insert(unconfirmed.index);
-        } else if index <= self.log.commit() && self.rules_out(index, self.term) {
+            // The response to an earlier round may just be late. The caller repeats that read.
+            if round >= unconfirmed.first_round {
+                self.divergence.proven_at.get_or_insert(unconfirmed.index);
+            }
+            return false;
+        }
+        if index <= self.log.commit() && self.rules_out(index, self.term) {
             self.divergence.conflict = Some(Conflict { index, leader_term: self.term });
         }
+        !self.conflicts_with_leader()
     }
 
     /// Returns whether this member may count the vote of a member whose last committed entry is of `term` and at

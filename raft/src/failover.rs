@@ -101,10 +101,12 @@ impl Raft {
     /// Reports that `peer` is connected again after [`Evidence::Disconnected`].
     pub fn report_connected(&mut self, peer: MemberId) {
         self.failover.disconnected.remove(&peer);
+        self.on_connection_changed(peer);
     }
 
     /// Reports `evidence` that `peer` no longer leads. It starts no election unless `peer` is this member's leader.
     pub fn report_leader_loss(&mut self, peer: MemberId, mut evidence: Evidence) {
+        self.on_connection_changed(peer);
         if evidence == Evidence::Disconnected && self.conf.is_voter(peer) {
             self.failover.disconnected.insert(peer);
         }

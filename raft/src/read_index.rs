@@ -177,11 +177,8 @@ impl Raft {
     /// On a follower, handles the leader's confirmation of `round`. A round that this process run has not
     /// requested is ignored.
     pub(crate) fn handle_read_index_reply(&mut self, round: ReadRound, index: LogIndex) {
-        if round <= self.reads.first || round > self.reads.closed {
-            return;
-        }
-        self.compare_read_index(round, index);
-        if !self.conflicts_with_leader() {
+        let is_requested = self.reads.first < round && round <= self.reads.closed;
+        if is_requested && self.check_read_index(round, index) {
             self.outbox.confirm_read(ReadState { round, index });
         }
     }

@@ -107,6 +107,8 @@ impl Raft {
     fn handle_newer_term(&mut self, message: &Message, from_leader: bool) -> bool {
         match message.payload {
             Payload::Vote { transfer: false, .. } if self.has_active_leader() => return false,
+            // The election is over. The request may have waited for a member whose term belongs to a diverged log.
+            Payload::PreVoteReply { granted: false, .. } if self.has_active_leader() => return false,
             Payload::PreVote { last_index, last_term } if self.has_active_leader() => {
                 self.hold_pre_vote(
                     message.from,

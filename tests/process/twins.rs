@@ -118,7 +118,6 @@ fn member_whose_log_has_diverged_says_so_and_stays_stopped() -> Result<()> {
     // The second start has no leader that could reveal the conflict again.
     for _ in 0..2 {
         cluster.launch(0)?;
-        // The member may become ready before the leader's first entries reveal the conflict.
         let process = cluster.members()[0].process().context("no process")?;
         assert!(
             process.wait(HANG_TIMEOUT)?.is_some_and(|status| !status.success()),
@@ -126,12 +125,17 @@ fn member_whose_log_has_diverged_says_so_and_stays_stopped() -> Result<()> {
             process.lines()
         );
         let error = process.lines().join("\n");
+        assert!(!error.contains(READY), "{error}");
         assert!(
             error.contains("conflicts with the leader's") && error.contains("snapshot export"),
             "{error}"
         );
         (1..MEMBERS).try_for_each(|member| cluster.kill(member))?;
     }
+    let data = cluster.members()[0].dir().join("data");
+    let verified = Command::new(&binary.path).args(["utl", "verify"]).arg(data).output()?;
+    let text = String::from_utf8_lossy(&verified.stdout);
+    assert!(!verified.status.success() && text.contains("The member does not start"), "{text}");
     Ok(())
 }
 

@@ -39,7 +39,10 @@ pub(super) enum UpstreamError {
          page without a quorum, authenticate with --cert and --key."
     )]
     LoginStalled(Endpoint, String),
-    #[error("{0}: {DATA_PATH} responded with status {1} and no report; only Kontiki has a status page")]
+    #[error(
+        "{0}: {DATA_PATH} responded with status {1} and no report. Only Kontiki has a status page, and a member that has \
+         not caught up may withhold it. Run `kontiki status` for the reason."
+    )]
     NoReport(Endpoint, u16),
 }
 

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use engine::offline::verify::{Severity, verify};
+use engine::replica::open;
 use engine::snapshot::bbolt::read;
 use server::datadir::DataDirError;
-use storage::disk::DiskError;
+use storage::disk::{DiskError, FileName};
 
 use super::export::{self, ExportToolError};
 use super::member::{DirArgs, StoppedMember, progress_printer};
@@ -78,6 +79,7 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         Err(error) => format!("The data cannot be summarized: {error}"),
     }));
     let is_refounded = server::datadir::is_refounded(dir.path());
+    let has_diverged = disk.path(FileName::Diverged).exists();
     lines.push(if is_refounded {
         format!(
             "Do not restore from this directory. To rejoin the old cluster, run:\n  mv -T {0} {0}.refounded\n\
@@ -92,6 +94,8 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         )
     } else if let Some(problem) = &lost_identity {
         format!("DAMAGED {problem}:\n  kontiki utl snapshot export {dirs} rescued.db")
+    } else if has_diverged {
+        format!("The member does not start, because {}.", open::Error::Diverged)
     } else if is_empty {
         "If the other members have a quorum, follow \"Repair a member\" in the disaster recovery guide. Otherwise \
          follow \"Restore the cluster\" with another source."
@@ -99,7 +103,11 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     } else {
         next_step(report.severity(), dirs)
     });
-    let is_damaged = !is_exportable || is_refounded || lost_identity.is_some() || !report.problems.is_empty();
+    let is_damaged = !is_exportable
+        || is_refounded
+        || has_diverged
+        || lost_identity.is_some()
+        || !report.problems.is_empty();
     let outcome = if is_damaged { Outcome::Damaged } else { Outcome::Intact };
     Ok(ToolReport { text: lines.join("\n") + "\n", outcome })
 }

@@ -178,9 +178,7 @@ pub enum Fatal {
     #[error("cannot record that rollback to etcd is closed: {0}")]
     Rollback(DiskError),
     /// This member has committed an entry at this index that the cluster lacks.
-    #[error(
-        "committed Raft entry {0} of this member conflicts with the leader's. {DIVERGED_ADVICE} {RESTORE_ADVICE}"
-    )]
+    #[error("committed Raft entry {0} of this member conflicts with the leader's. {DIVERGED_ADVICE}")]
     Diverged(u64),
 }
 
@@ -188,12 +186,13 @@ pub enum Fatal {
 pub const RESTORE_ADVICE: &str = "follow \"Restore the cluster\" in the disaster recovery guide: stop all members, \
     compare them and your backups with `kontiki utl verify`, and restore the newest on every host";
 
-/// The advice for the operator of a member whose log has diverged. [`RESTORE_ADVICE`] completes it.
+/// The advice for the operator of a member whose log has diverged.
 pub(super) const DIVERGED_ADVICE: &str = "That happens if the other members were put back to older copies of their \
     disks, or if two processes have run with one member ID, of which you must stop one. The data directory may hold \
     acknowledged writes that the cluster lacks, so save them with `kontiki utl snapshot export --accept-data-loss`. \
     To keep the data of the other members, if they have a quorum, then move the directory away, and start again with \
-    --initial-cluster-state=existing. Otherwise move nothing, and";
+    --initial-cluster-state=existing. To keep this member's data instead, follow \"Restore the cluster\" in the disaster \
+    recovery guide with the exported file as the source";
 
 impl Fatal {
     /// Returns whether this member's index or history is corrupt, unreadable, truncated or missing. A Raft

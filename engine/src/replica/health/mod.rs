@@ -223,9 +223,16 @@ impl Health {
         &mut self,
         now: Instant,
         peer: MemberId,
-        report: HealthReport,
+        mut report: HealthReport,
         shared: &SharedState,
     ) {
+        // A leader has every committed entry, so a higher index belongs to a diverged log, or to a later leader.
+        if shared.raft.is_leader() && report.commit > Some(shared.raft.last_index()) {
+            report.commit = None;
+        }
+        if shared.raft.leader() == Some(peer) && report.commit.is_some() {
+            self.reports.forget_expired_commits();
+        }
         if report.is_receiving && report.hears_recipient && shared.raft.leader() == Some(peer) {
             self.progress.trust_uplink();
         }

@@ -25,7 +25,7 @@ pub(super) struct Reports {
     /// The latest valid report of each peer, and the time of its arrival.
     received: BTreeMap<MemberId, (Instant, HealthReport)>,
     links: BTreeMap<MemberId, Link>,
-    /// The highest commit index of any report so far.
+    /// The highest commit index of the reports that have been valid since the leader's latest one.
     highest_commit: LogIndex,
 }
 
@@ -105,9 +105,15 @@ impl Reports {
         self.received.values().filter_map(|(_, report)| report.commit).max()
     }
 
-    /// Returns the highest commit index that any peer has reported, even if that report has expired.
+    /// Returns the highest commit index that any peer has reported, even if that report has expired since the leader's.
     pub(super) fn highest_commit(&self) -> LogIndex {
         self.highest_commit
+    }
+
+    /// Limits [`Reports::highest_commit`] to the valid reports, because the leader has reported. An index that a diverged
+    /// member has named must not be waited for.
+    pub(super) fn forget_expired_commits(&mut self) {
+        self.highest_commit = self.commit_index().unwrap_or_default();
     }
 
     /// Returns the best majority that a peer forms without this member.

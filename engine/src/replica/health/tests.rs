@@ -386,3 +386,20 @@ fn optional_read_waits_for_an_election_only_if_enough_voters_are_heard() {
         assert_eq!(member.health.optional_read_wait(), Duration::from_millis(millis));
     }
 }
+
+#[test]
+fn commit_index_of_a_diverged_member_is_not_waited_for() {
+    let [sound, diverged] = [0, 600].map(|commit| HealthReport { commit: Some(LogIndex(commit)), ..PROMPT });
+    let mut member = Member::new(leader());
+    member.run(1, &Stages::default(), &[sound, diverged]);
+    assert!(!member.health.is_behind(&member.shared.raft));
+
+    let mut member = Member::new(follower());
+    let (commit, match_index, match_term, round) = Default::default();
+    let payload = raft::Payload::Heartbeat { commit, match_index, match_term, round };
+    let heartbeat = raft::Message { from: MemberId(2), to: MemberId(1), term: raft::Term(2), payload };
+    member.shared.raft.step(heartbeat).unwrap();
+    member.run(1, &Stages::default(), &[sound, diverged]);
+    member.run(20, &Stages::default(), &[sound]);
+    assert_eq!(member.health.reports.highest_commit(), LogIndex(0));
+}

@@ -24,7 +24,7 @@ use storage::wal::{self, EntryId, Recovered};
 
 use super::cache_miss::CacheLoader;
 use super::catch_up::WalReader;
-use super::event::{DIVERGED_ADVICE, RESTORE_ADVICE};
+use super::event::DIVERGED_ADVICE;
 use super::health::Health;
 use super::log::{self, RaftLog};
 use super::markers::{self, Markers};
@@ -93,9 +93,7 @@ pub enum Error {
     )]
     Refounded,
     /// An earlier process has ended with [`Fatal::Diverged`](super::Fatal::Diverged).
-    #[error(
-        "a committed Raft entry of this member conflicts with the leader's. {DIVERGED_ADVICE} {RESTORE_ADVICE}"
-    )]
+    #[error("a committed Raft entry of this member conflicts with the leader's. {DIVERGED_ADVICE}")]
     Diverged,
     /// The data is damaged again after [`Config::repairs_max`] repairs.
     #[error(

@@ -167,3 +167,26 @@ fn vote_counts_only_if_the_candidate_has_what_the_voter_has_committed() {
         assert_eq!(raft.is_leader(), counts);
     }
 }
+
+#[test]
+fn late_rejection_of_a_pre_vote_does_not_end_the_term_of_an_active_leader() {
+    for mut raft in [leader(3, 2, &[1]), follower()] {
+        step(&mut raft, 3, 4, pre_vote_reply(false));
+        assert_eq!((raft.term(), raft.has_active_leader()), (Term(2), true));
+    }
+}
+
+#[test]
+fn leader_that_has_won_its_term_a_second_time_confirms_no_read_of_a_suspended_follower() {
+    let mut raft = follower();
+    let before = raft.read_index().unwrap();
+    run(&mut raft);
+    raft.report_connected(MemberId(2));
+    assert_eq!(raft.confirmed_commit_index(), None);
+    let after = raft.read_index().unwrap();
+    run(&mut raft);
+    for (round, diverged_at) in [(before, None), (after, Some(LogIndex(4)))] {
+        step(&mut raft, 2, 2, Payload::ReadIndexReply { round, index: LogIndex(2) });
+        assert_eq!((raft.poll_read(), raft.diverged_at()), (None, diverged_at));
+    }
+}

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use engine::replica::handshake::{Listing, PeerState, Refusal};
 use engine::replica::message::Message;
 use engine::types::MemberId;
+use raft::Payload;
 
 use super::host::{id_of, member_of};
 use super::site::Site;
@@ -22,6 +23,8 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) struct Link {
     stage: Stage,
     messages: VecDeque<Message>,
+    /// The latest pre-vote request that waits for the connection.
+    queued_pre_vote: Option<Message>,
     redial_at: Option<Instant>,
     /// Whether the network prevents this connection.
     pub is_cut: bool,
@@ -84,7 +87,11 @@ impl Site {
     pub(super) fn send(&mut self, from: usize, message: Message) {
         let Some(to) = (0..self.hosts.len()).find(|to| id_of(*to) == message.to().0) else { return };
         if !matches!(self.links[from][to].stage, Stage::Open { .. }) {
-            if !message.is_urgent() {
+            let is_pre_vote =
+                matches!(message, Message::Raft(raft::Message { payload: Payload::PreVote { .. }, .. }));
+            if is_pre_vote && self.queues_pre_votes {
+                self.links[from][to].queued_pre_vote = Some(message);
+            } else if !message.is_urgent() {
                 self.hosts[from].process.as_mut().expect("it runs").replica.on_unreachable(message.to());
             }
         } else if self.lost_one_in == 0 || !self.rng.one_in(self.lost_one_in) {
@@ -131,7 +138,9 @@ impl Site {
                 if replica.peers_mut().check(MemberId(id_of(to)), &listener).is_err() {
                     self.reject(from, to);
                 } else if self.on_handshake(from, to, &listener)? {
-                    self.links[from][to].stage = Stage::Open { dialer, listener };
+                    let link = &mut self.links[from][to];
+                    link.stage = Stage::Open { dialer, listener };
+                    link.messages.extend(link.queued_pre_vote.take());
                 }
             }
             Stage::Open { dialer, .. } => {

@@ -95,6 +95,7 @@ fn run_in(site: &mut Site) -> Result<Vec<Fate>, String> {
     let late_ages: Vec<&Age> = late_hosts.iter().map(|host| put_back(*host, AGE_COUNT)).collect();
     site.foundings = common.known.clone();
     site.members = majority.to_vec();
+    site.queues_pre_votes = true;
     site.heal()?;
     wait_for_leader(site)?;
     if site.rng.one_in(2) {

@@ -49,6 +49,8 @@ pub struct Site {
     pub(super) members: Vec<usize>,
     /// One in this many messages is lost. 0 disables the loss.
     pub(super) lost_one_in: u64,
+    /// Whether a pre-vote request waits until its connection opens, as it does for a while in the server.
+    pub(super) queues_pre_votes: bool,
     pub(super) foundings: KnownFoundings,
     /// The cluster ID that a restore or an import gives. In some runs, it differs from that of the flags, as it does
     /// with another token.
@@ -92,6 +94,7 @@ impl Site {
             links: (0..count).map(|_| (0..count).map(|_| Link::default()).collect()).collect(),
             members: (0..count).collect(),
             lost_one_in: 0,
+            queues_pre_votes: false,
             foundings: KnownFoundings::default(),
             restored_cluster: config.cluster + u64::from(matches!(seed % 8, 3 | 4)),
             now: origin,
