@@ -234,7 +234,7 @@ impl OpenCalls {
         let status = store.status();
         // The streams of a member that has not caught up wait for that, as they would for a connection to etcd.
         if status.startup != StartupPhase::Serving
-            || !self.leader_check.poll(now, status.leader.is_some(), timeout)
+            || !self.leader_check.poll(now, status.has_leader_for_streams(), timeout)
         {
             return;
         }

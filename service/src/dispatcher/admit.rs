@@ -79,7 +79,12 @@ impl Dispatcher {
         let is_shedding = self.shedding.cause().is_some();
         // The stream may replace one that a stuck member has ended. In etcd, that one would outlast an election.
         let may_be_resumed = (is_shedding || status.is_peer_stuck) && method.has_request_stream();
-        if status.leader.is_none() && (!may_be_resumed || self.open.leader_check.is_leader_lost()) {
+        let lacks_leader = if may_be_resumed {
+            !status.has_leader_for_streams() && self.open.leader_check.is_leader_lost()
+        } else {
+            status.leader.is_none()
+        };
+        if lacks_leader {
             return Err(ApiError::NoLeader);
         }
         // Such a client would rather fail than read from a member that has fallen behind.

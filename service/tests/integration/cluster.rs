@@ -16,6 +16,8 @@ pub(crate) struct TestCluster {
     pub unreachable_member: Option<MemberId>,
     /// The ID of a member whose incoming entries are held back in `held_messages`.
     pub starved_member: Option<MemberId>,
+    /// The ID of a member whose outgoing entries and other bulk messages are dropped.
+    pub muted_member: Option<MemberId>,
     /// The IDs of two members between which all messages are dropped.
     pub broken_link: Option<[MemberId; 2]>,
     held_messages: Vec<engine::replica::message::Message>,
@@ -27,6 +29,7 @@ impl TestCluster {
             nodes,
             unreachable_member: None,
             starved_member: None,
+            muted_member: None,
             broken_link: None,
             held_messages: Vec::new(),
         }
@@ -64,6 +67,7 @@ impl TestCluster {
         self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
         let polled = |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
         self.held_messages.extend(self.nodes.iter_mut().flat_map(polled));
+        self.held_messages.retain(|message| message.is_urgent() || Some(message.from()) != self.muted_member);
         let passing = self
             .held_messages
             .extract_if(.., |message| message.is_urgent() || Some(message.to()) != self.starved_member);

@@ -231,6 +231,21 @@ fn watch_that_leaves_a_stuck_member_outlasts_an_election() {
 }
 
 #[test]
+fn member_whose_links_have_cost_it_the_leadership_has_no_leader_for_streams() {
+    on_both_threads(|mut scene| {
+        scene.cluster.muted_member = Some(MemberId(1));
+        scene.cluster.nodes[0].send(scene.writer, PUT, &put("a", "1"));
+        scene.cluster.run_for(Duration::from_secs(10));
+        let client = scene.cluster.connect(0);
+        let node = &mut scene.cluster.nodes[0];
+        assert!(node.replica.status().leader.is_some_and(|leader| leader != MemberId(1)));
+        let stream = node.open_stream(client, WATCH, REQUIRE_LEADER);
+        node.run_until_idle();
+        assert_eq!(node.take_response::<()>(client, stream), Err((14, ApiError::NoLeader.to_string())));
+    });
+}
+
+#[test]
 fn new_connection_serves_local_calls_and_drains_after_a_refusal_once_it_is_old() {
     on_both_threads(|mut scene| {
         scene.hang();

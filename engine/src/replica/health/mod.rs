@@ -154,6 +154,12 @@ impl Health {
         self.is_replaceable
     }
 
+    /// Returns whether this member sheds its clients because its links have cost it the leadership, and still fail.
+    #[inline]
+    pub(super) fn is_cut_off_from_successor(&self) -> bool {
+        self.shedding().is_some_and(|cause| !cause.is_disk()) && self.progress.has_stepped_down()
+    }
+
     /// Returns whether another member is stuck.
     #[inline]
     pub(super) fn is_peer_stuck(&self) -> bool {

@@ -170,6 +170,11 @@ impl Progress {
         self.is_uplink_broken || self.forward.elapsed >= self.slow_timeout()
     }
 
+    /// Returns whether this member has stepped down, and its link to a later leader has not worked yet.
+    pub(super) fn has_stepped_down(&self) -> bool {
+        self.has_stepped_down
+    }
+
     /// Records that the link to the leader works.
     pub(super) fn trust_uplink(&mut self) {
         self.is_uplink_broken = false;

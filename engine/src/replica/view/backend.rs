@@ -60,6 +60,8 @@ pub struct MemberStatus {
     pub is_auth_changing: bool,
     /// The reason for which the member sheds its clients; see [`Health::shedding`](crate::replica::Health::shedding).
     pub shedding: Option<StuckCause>,
+    /// Whether the member has stepped down because of its links, which carry only the heartbeats of `leader`.
+    pub is_cut_off_from_successor: bool,
     /// Whether another member is stuck, so that its clients may be moving to this one.
     pub is_peer_stuck: bool,
     /// Whether a majority of the voters makes progress without this member, according to the peers' reports.
@@ -70,6 +72,13 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
+    /// Returns whether the member has a leader for the streams that require one. In etcd, a member that is
+    /// [cut off from its successor](Self::is_cut_off_from_successor) gets no heartbeats either, and ends those streams.
+    #[inline]
+    pub fn has_leader_for_streams(&self) -> bool {
+        self.leader.is_some() && !self.is_cut_off_from_successor
+    }
+
     /// Returns the error with which the member must reject every request, if it cannot serve from its store.
     pub fn rejection(&self) -> Option<ApiError> {
         if self.is_unverified {
