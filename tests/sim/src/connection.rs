@@ -131,20 +131,25 @@ impl Connection {
     pub fn begin(&mut self, path: &str, tag: usize) -> u32 {
         let token = self.token.as_deref().map(|token| ("token", token));
         let stream = self.client.open_call(path, token.as_slice());
-        self.tags.insert(stream, tag);
-        if self.last_stream.is_some_and(|last| stream > last) {
-            let end = StreamEnd::Reset(Reason::RefusedStream as u32);
-            self.client.streams.entry(stream).and_modify(|state| state.finish(end));
-            self.collect_if_ended(stream);
-        }
+        self.on_opened(stream, tag);
         stream
     }
 
     /// Works like [`Connection::begin`], for a call that has no token and asks to fail if the member has no leader.
     pub fn begin_with_leader(&mut self, path: &str, tag: usize) -> u32 {
         let stream = self.client.open_call(path, &[("hasleader", "true")]);
-        self.tags.insert(stream, tag);
+        self.on_opened(stream, tag);
         stream
+    }
+
+    /// Records a new call. It ends at once if a GOAWAY frame has said that the server will ignore it.
+    fn on_opened(&mut self, stream: u32, tag: usize) {
+        self.tags.insert(stream, tag);
+        if self.last_stream.is_some_and(|last| stream > last) {
+            let end = StreamEnd::Reset(Reason::RefusedStream as u32);
+            self.client.streams.entry(stream).and_modify(|state| state.finish(end));
+            self.collect_if_ended(stream);
+        }
     }
 
     /// Starts a call that has a single request message, and returns its stream ID.
