@@ -413,7 +413,7 @@ mod tests {
     use std::time::Duration;
 
     use engine::replica::StuckCause;
-    use service::health_report::stuck_report;
+    use service::rpc::health_report::stuck_report;
 
     use super::*;
 

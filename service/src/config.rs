@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use net::grpc;
 
-use crate::fair_shares::memory::ClientMemory;
 use crate::jwt::Jwt;
+use crate::limits::memory::ClientMemory;
 use crate::version::EtcdVersion;
 
 /// A reading of the wall clock, paired with the monotonic time at which it was taken.

@@ -39,22 +39,18 @@ mod authn;
 mod calls;
 mod config;
 mod connections;
-mod deferred;
 mod dispatcher;
 mod error;
-mod fair_shares;
 pub mod forward;
-pub mod health_report;
 pub mod http;
 mod ids;
 pub mod jwt;
+mod limits;
 pub mod route;
 pub mod rpc;
-mod shedding;
 pub mod stats;
 #[cfg(test)]
 mod testing;
-mod turn;
 pub mod version;
 mod watch;
 
@@ -62,12 +58,12 @@ pub use authn::passwords::{PasswordJob, PasswordResult};
 pub use authn::{Caller, RootCheck};
 pub use calls::pins::Pin;
 pub use config::{Config, WallClock};
+pub use connections::turn::SYSTEM_CALL_BYTES;
 pub use connections::{
     Admission, ConnKind, Connections, Delegation, HttpConnection, LocalCaller, LocalCalls, MemberCall,
 };
 pub use dispatcher::{ConcurrencyCall, Dispatcher};
 pub use error::RpcError;
-pub use fair_shares::fair_queue::FairQueue;
-pub use fair_shares::memory::ClientMemory;
 pub use ids::{ClientId, ConnId};
-pub use turn::SYSTEM_CALL_BYTES;
+pub use limits::fair_queue::FairQueue;
+pub use limits::memory::ClientMemory;

@@ -2,7 +2,7 @@
 
 use engine::replica::{Condition, StuckCause};
 use engine::types::MemberId;
-use service::health_report::member_health;
+use service::rpc::health_report::member_health;
 
 use super::plan::{self, Change, ListedIds, Obstacle, PodMember, StartMode, StoredIds};
 use super::state::{Rejection, ReleaseState, ReleaseValues};

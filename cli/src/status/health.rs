@@ -275,7 +275,7 @@ mod tests {
     use engine::types::MemberId;
     use net::pb::etcdserverpb::{Member, StatusResponse};
     use net::status::{HealthSummary, SnapshotReport};
-    use service::health_report::{member_health, stuck_report};
+    use service::rpc::health_report::{member_health, stuck_report};
 
     use super::*;
     use crate::cluster::RequestError;

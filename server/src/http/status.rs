@@ -10,11 +10,11 @@ use engine::replica::{Direction, TransferProgress};
 use engine::types::Member;
 use net::tls::expiry::CertificateExpiry;
 use net::usage::UsageReport;
-use service::health_report::stuck_report;
 use service::http::status::{
     AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
     SnapshotReport, StatusReport, StoreReport,
 };
+use service::rpc::health_report::stuck_report;
 use tuning::profile::IoBackendKind;
 
 use crate::config::Config;

@@ -7,7 +7,8 @@ use engine::replica::view::StartupPhase;
 use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause, TransferProgress};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
-use service::{Dispatcher, health_report};
+use service::Dispatcher;
+use service::rpc::health_report;
 
 /// The state of the member at one moment.
 ///

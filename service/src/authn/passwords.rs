@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use storage::seeded;
 
-use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 use crate::jwt::{Jwt, SignError};
+use crate::limits::fair_queue::FairQueue;
 
 /// Maximum password length in bytes. bcrypt ignores any further bytes, and Go's implementation rejects longer
 /// passwords.

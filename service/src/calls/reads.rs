@@ -18,11 +18,11 @@ use storage::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 use crate::calls::lifecycle::OpenCalls;
 use crate::calls::pins::Pins;
 use crate::calls::table::{CallState, Calls, ReclaimWaiter};
-use crate::fair_shares::fair_queue::FairQueue;
+use crate::connections::turn::{SYSTEM_CALL_BYTES, TURN_UNITS};
 use crate::ids::{CallKey, ClientId};
+use crate::limits::fair_queue::FairQueue;
 use crate::rpc::scan::{ScanKind, Slice};
 use crate::rpc::{Reply, Stop};
-use crate::turn::{SYSTEM_CALL_BYTES, TURN_UNITS};
 
 /// Interval between checks for stalled responses.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);

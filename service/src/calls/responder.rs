@@ -27,12 +27,12 @@ use crate::calls::pins::{self, Pins};
 use crate::calls::response::{ResponseBody, StoreRecords, StreamedResponse};
 use crate::calls::table::{CallState, Calls};
 use crate::connections::Transport;
-use crate::fair_shares::fair_queue::FairQueue;
+use crate::connections::turn::{Output, SYSTEM_CALL_BYTES, SendState, TURN_UNITS, Turn, TurnEnd};
 use crate::ids::{CallKey, ConnId};
+use crate::limits::fair_queue::FairQueue;
 use crate::rpc::encoder::Encoder;
 use crate::rpc::header::HeaderIds;
 use crate::rpc::{Reply, kv};
-use crate::turn::{Output, SYSTEM_CALL_BYTES, SendState, TURN_UNITS, Turn, TurnEnd};
 
 /// The tasks that produce output, in the order in which their queues are served.
 const TASKS: [Task; 3] = [Task::Send, Task::Stream, Task::ClientSnapshot];

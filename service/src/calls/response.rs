@@ -19,12 +19,12 @@ use net::grpc::stats::CallTimings;
 
 use crate::calls::leader_check::LeaderCheck;
 use crate::calls::pins::Pin;
+use crate::connections::turn::{Output, SendState, TurnEnd};
 use crate::error::RpcError;
 use crate::rpc::encoder::{Encoder, FillStatus};
 use crate::rpc::header::HeaderIds;
 use crate::rpc::maintenance::snapshot::{Snapshot, SnapshotStep};
 use crate::rpc::records::{self, RecordRef, Records};
-use crate::turn::{Output, SendState, TurnEnd};
 
 /// The bytes of pairs that a large range response takes from the index at a time, which is 512 records.
 const SCAN_BATCH_BYTES: usize = 4 << 10;

@@ -9,6 +9,7 @@ mod http;
 mod local;
 mod member_call;
 mod transport;
+pub(crate) mod turn;
 
 use core::net::SocketAddr;
 use std::rc::Rc;

@@ -2,7 +2,7 @@
 //!
 //! The batches of a frontend thread hold the requests of all of its clients in the order of their arrival. The replica
 //! thread takes every item at once, so that no client waits behind the requests of another. It serves a new call
-//! only within the share of its client, and otherwise leaves it to [`ReadyCalls`](crate::fair_shares::ready_queue::ReadyCalls).
+//! only within the share of its client, and otherwise leaves it to [`ReadyCalls`](crate::limits::ready_queue::ReadyCalls).
 //! The items of streams are short and renew leases, so they are not postponed.
 
 use std::time::Instant;

@@ -34,8 +34,8 @@ use super::Dispatcher;
 use crate::calls::reads::Reads;
 use crate::calls::table::{CallState, ReplyKind, Wait};
 use crate::connections::Transport;
-use crate::fair_shares::write_queue::WriteQueue;
 use crate::ids::ConnId;
+use crate::limits::writes::WriteQueue;
 
 /// The units of work that the writes which have waited for their turn may take in one iteration.
 const QUEUED_WRITES_UNITS_MAX: u64 = 64 << 10;

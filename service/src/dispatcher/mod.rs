@@ -15,6 +15,7 @@ mod audit;
 mod forwarded;
 mod iteration;
 mod serve;
+mod shedding;
 mod step;
 
 use std::collections::VecDeque;
@@ -39,15 +40,15 @@ use crate::calls::table::{ReplyKind, Wait};
 use crate::calls::unreported::UnreportedRevisions;
 use crate::config::{Config, WallClock};
 use crate::connections::{Connection, Connections, Delegation, LocalCaller, MemberCall, Transport};
+use crate::dispatcher::shedding::Shedding;
 use crate::error::RpcError;
-use crate::fair_shares::ready_queue::ReadyCalls;
-use crate::fair_shares::write_queue::WriteQueue;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
+use crate::limits::ready_queue::ReadyCalls;
+use crate::limits::writes::WriteQueue;
 use crate::route::Method;
 use crate::rpc::StreamAction;
 use crate::rpc::concurrency::cancel::CancelToken;
-use crate::shedding::Shedding;
 use crate::stats::{Counters, Stats, Usage};
 
 /// A Lock or Election call that the event loop must run with [`serve`](crate::rpc::concurrency::serve).

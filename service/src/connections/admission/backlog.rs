@@ -15,9 +15,9 @@ use net::h2::abuse::STREAM_COST_BYTES;
 
 use super::clients::{Client, Clients};
 use crate::connections::connection::{BacklogWait, Connection, Share, Table};
-use crate::fair_shares::fair_queue::FairQueue;
-use crate::fair_shares::memory::MemoryAccount;
 use crate::ids::ConnId;
+use crate::limits::fair_queue::FairQueue;
+use crate::limits::memory::MemoryAccount;
 
 /// The backlogs of all threads may take this fraction of the memory limit.
 const LIMIT_DIVISOR: usize = 8;

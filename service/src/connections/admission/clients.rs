@@ -5,8 +5,8 @@ use std::ops::{Index, IndexMut};
 
 use slotmap::SlotMap;
 
-use crate::fair_shares::memory::ClientBytes;
 use crate::ids::{ClientId, Key};
+use crate::limits::memory::ClientBytes;
 
 /// The resources that one client uses on all of its connections to this thread.
 #[derive(Debug, Default)]

@@ -21,9 +21,9 @@ use storage::sched::Wakeup;
 
 use super::clients::{Client, Clients};
 use crate::connections::connection::{Connection, Remedy, Share, Table};
-use crate::fair_shares::fair_queue::FairQueue;
-use crate::fair_shares::memory::MemoryAccount;
 use crate::ids::{ClientId, ConnId};
+use crate::limits::fair_queue::FairQueue;
+use crate::limits::memory::MemoryAccount;
 
 /// The most that one connection may reserve, in bytes. It is well below the limit on a connection's memory.
 const CONNECTION_BYTES_MAX: usize = 16 << 20;

@@ -17,9 +17,9 @@ use storage::seeded;
 
 use super::clients::{Client, Clients};
 use crate::connections::connection::{Connection, Table};
-use crate::fair_shares::SHARES_PER_ITERATION;
-use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::ConnId;
+use crate::limits::SHARES_PER_ITERATION;
+use crate::limits::fair_queue::FairQueue;
 
 /// The number of clients that get a turn in one round at most. With more, they take turns across rounds.
 const CLIENTS_PER_ROUND_MAX: i64 = 64;

@@ -31,7 +31,7 @@ use super::header::{Header, HeaderIds};
 use super::scan::ScanKind;
 use super::{Action, Condition, Context, Job, Reply, Stage, Stop, Submission};
 use crate::error::RpcError;
-use crate::health_report::{conditions, member_health};
+use crate::rpc::health_report::{conditions, member_health};
 use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 use snapshot::Snapshot;
 

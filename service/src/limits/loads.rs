@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use engine::mvcc::history::cold::READS_MAX;
 use engine::replica::CallId;
 
-use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::ClientId;
+use crate::limits::fair_queue::FairQueue;
 
 /// The number of loads for which the calls of one client may wait on one thread.
 const LOADS_PER_CLIENT_MAX: usize = 2 * READS_MAX;

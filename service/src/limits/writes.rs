@@ -17,8 +17,8 @@ use engine::replica::PartialWrite;
 use storage::sched::BYTES_PER_UNIT;
 use storage::seeded;
 
-use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
+use crate::limits::fair_queue::FairQueue;
 
 /// The work that may be in flight, as a multiple of [`Config::input_units`](crate::Config::input_units). With the
 /// usual value, it amounts to about 50 ms, and does not bind before the number of Kubernetes' updates does.

@@ -8,9 +8,9 @@
 
 use storage::seeded;
 
-use crate::fair_shares::SHARES_PER_ITERATION;
-use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
+use crate::limits::SHARES_PER_ITERATION;
+use crate::limits::fair_queue::FairQueue;
 
 /// While no call waits, a step counts towards the debt of its client only if it takes more than a share divided by
 /// this number. Ordinary calls then need no lookup of their client.
