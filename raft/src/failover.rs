@@ -129,6 +129,12 @@ impl Raft {
         }
     }
 
+    /// Returns whether there has been evidence against the last leader from which this member has heard.
+    #[inline]
+    pub fn doubts_last_leader(&self) -> bool {
+        self.failover.doubted_term.is_some()
+    }
+
     /// Sets whether this member would be a poor leader. It then campaigns only after its election timeout, but still
     /// votes as soon as its evidence allows.
     pub fn set_stuck(&mut self, is_stuck: bool) {

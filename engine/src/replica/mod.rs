@@ -341,7 +341,7 @@ impl Replica {
             is_auth_changing: self.is_auth_changing(),
             shedding: self.health.shedding(),
             is_cut_off_from_successor: self.health.is_cut_off_from_successor(),
-            is_peer_stuck: self.health.is_peer_stuck(),
+            is_failing_over: self.health.is_peer_stuck() || self.raft().doubts_last_leader(),
             is_replaceable: self.health.is_replaceable(),
             urgent_compaction: self.retention.urgent_compaction(),
         }

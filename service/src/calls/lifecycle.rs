@@ -234,8 +234,12 @@ impl OpenCalls {
         let status = store.status();
         // The streams of a member that has not caught up wait for that, as they would for a connection to etcd.
         if status.startup != StartupPhase::Serving
-            || !self.leader_check.poll(now, status.has_leader_for_streams(), timeout)
+            || !self.leader_check.poll(now, status.has_leader_for_watches(), timeout)
         {
+            return;
+        }
+        // A member that still hears its leader has already shed its watches, and can go on renewing leases.
+        if status.leader.is_some() {
             return;
         }
         // A forwarded call carries the header to the replica thread, which ends it there.

@@ -77,14 +77,12 @@ impl Dispatcher {
             return Ok(());
         }
         let is_shedding = self.shedding.cause().is_some();
-        // The stream may replace one that a stuck member has ended. In etcd, that one would outlast an election.
-        let may_be_resumed = (is_shedding || status.is_peer_stuck) && method.has_request_stream();
-        let lacks_leader = if may_be_resumed {
-            !status.has_leader_for_streams() && self.open.leader_check.is_leader_lost()
-        } else {
-            status.leader.is_none()
-        };
-        if lacks_leader {
+        // The stream may replace one of a member that is stuck or dead. In etcd, it would be open before the election
+        // began, and would outlast that.
+        let may_be_resumed = (is_shedding || status.is_failing_over) && method.has_request_stream();
+        let has_leader =
+            if method == Method::Watch { status.has_leader_for_watches() } else { status.leader.is_some() };
+        if !has_leader && (!may_be_resumed || self.open.leader_check.is_leader_lost()) {
             return Err(ApiError::NoLeader);
         }
         // Such a client would rather fail than read from a member that has fallen behind.

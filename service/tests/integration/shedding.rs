@@ -231,7 +231,7 @@ fn watch_that_leaves_a_stuck_member_outlasts_an_election() {
 }
 
 #[test]
-fn member_whose_links_have_cost_it_the_leadership_has_no_leader_for_streams() {
+fn member_whose_links_have_cost_it_the_leadership_ends_watches_but_renews_leases() {
     on_both_threads(|mut scene| {
         scene.cluster.muted_member = Some(MemberId(1));
         scene.cluster.nodes[0].send(scene.writer, PUT, &put("a", "1"));
@@ -242,6 +242,28 @@ fn member_whose_links_have_cost_it_the_leadership_has_no_leader_for_streams() {
         let stream = node.open_stream(client, WATCH, REQUIRE_LEADER);
         node.run_until_idle();
         assert_eq!(node.take_response::<()>(client, stream), Err((14, ApiError::NoLeader.to_string())));
+
+        let renewals = node.open_stream(client, KEEP_ALIVE, REQUIRE_LEADER);
+        node.send_message(client, renewals, &pb::LeaseKeepAliveRequest { id: 1 });
+        scene.cluster.run_for(Duration::from_secs(1));
+        let node = &mut scene.cluster.nodes[0];
+        assert_eq!(node.messages::<pb::LeaseKeepAliveResponse>(client, renewals).len(), 1);
+        assert_eq!(node.stream(client, renewals).end, None);
+    });
+}
+
+#[test]
+fn watch_that_leaves_a_dead_leader_outlasts_the_early_election() {
+    on_both_threads(|mut scene| {
+        let client = scene.cluster.connect(1);
+        let node = &mut scene.cluster.nodes[1];
+        node.replica.peers_mut().on_stopped(MemberId(1));
+        node.run_until_idle();
+        assert_eq!(node.replica.status().leader, None);
+        let stream = node.open_stream(client, WATCH, REQUIRE_LEADER);
+        node.send_message(client, stream, &watch("a"));
+        node.run_until_idle();
+        assert!(node.messages::<pb::WatchResponse>(client, stream)[0].created);
     });
 }
 

@@ -62,8 +62,8 @@ pub struct MemberStatus {
     pub shedding: Option<StuckCause>,
     /// Whether the member has stepped down because of its links, which carry only the heartbeats of `leader`.
     pub is_cut_off_from_successor: bool,
-    /// Whether another member is stuck, so that its clients may be moving to this one.
-    pub is_peer_stuck: bool,
+    /// Whether another member is stuck or the leader has gone, so that its clients may be moving to this one.
+    pub is_failing_over: bool,
     /// Whether a majority of the voters makes progress without this member, according to the peers' reports.
     pub is_replaceable: bool,
     /// The newest compaction whose reclaim is urgent; see [`expedite_reclaim`](crate::replica::RetentionHandle::expedite_reclaim). Clients that
@@ -72,10 +72,10 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
-    /// Returns whether the member has a leader for the streams that require one. In etcd, a member that is
-    /// [cut off from its successor](Self::is_cut_off_from_successor) gets no heartbeats either, and ends those streams.
+    /// Returns whether the member has a leader for the watches that require one. In etcd, a member that is
+    /// [cut off from its successor](Self::is_cut_off_from_successor) gets no heartbeats either, and ends those watches.
     #[inline]
-    pub fn has_leader_for_streams(&self) -> bool {
+    pub fn has_leader_for_watches(&self) -> bool {
         self.leader.is_some() && !self.is_cut_off_from_successor
     }
 
