@@ -52,8 +52,8 @@ pub struct Config {
     pub jwt: Option<Arc<Jwt>>,
     /// The limit on the memory held for clients, which the dispatchers of all threads share.
     pub client_memory: Arc<ClientMemory>,
-    /// The units of work that the input of one client may take in one event-loop iteration. It must be
-    /// positive. The shares of forwarded and resumed calls, and the work of the writes in flight, follow from it.
+    /// The units of work that the input and the waiting calls of one client may take in one event-loop iteration.
+    /// It must be positive. The limit on the work of the writes in flight follows from it.
     pub input_units: u32,
 }
 

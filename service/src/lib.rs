@@ -22,7 +22,6 @@
 //! |---|---|
 //! | [`Connections`] | the protocol state, the output and the memory of each connection |
 //! | [`Admission`] | the part of `Connections` that charges clients for memory and work, and slows them down |
-//! | `ReadyCalls` | the clients' turns for calls that have been forwarded or continue after a wait |
 //! | `WriteQueue`, `PasswordQueue` | the clients' turns at the Raft log and at bcrypt |
 //! | `Calls` | the state of every open call, and what it waits for |
 //! | `Reads` | scans, and the revisions that reads have pinned |

@@ -214,12 +214,6 @@ impl Method {
         matches!(self, Method::Watch | Method::LeaseKeepAlive)
     }
 
-    /// Returns whether a call of this method may wait for as long as another client holds a lock or is the leader
-    /// of an election.
-    pub fn waits_for_other_clients(self) -> bool {
-        matches!(self, Method::Lock | Method::ElectionCampaign | Method::ElectionObserve)
-    }
-
     /// Returns whether this method writes keys or leases. Its response then begins without any further input from
     /// its client.
     pub(crate) fn is_data_write(self) -> bool {

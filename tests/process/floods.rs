@@ -17,7 +17,7 @@ use kontiki_tests::scenarios::floods::{FLOODS, Flood, FloodedServer};
 
 use crate::subject;
 
-/// The maximum memory growth under any one flood. A single connection may use up to 64 MiB.
+/// The maximum memory growth under any one flood. The limit on client memory is 64 MiB.
 const GROWTH_BYTES_MAX: u64 = 128 << 20;
 /// The message that the server logs when a client exceeds a limit.
 const LIMIT_MESSAGE: &str = "rejected a client";

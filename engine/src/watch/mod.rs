@@ -100,12 +100,6 @@ impl Default for Config {
     }
 }
 
-/// Maximum number of queued responses without events, such as create and cancel responses, on one stream.
-///
-/// The stream of a client that keeps sending requests without reading the responses is closed; see
-/// [`Watchers::is_flooded`].
-pub const CONTROL_MESSAGES_MAX: usize = 1 << 16;
-
 /// The reason why a request to create a watcher was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CreateError {
@@ -179,7 +173,11 @@ pub struct Watchers {
 /// Number of watchers that can be checked for one unit of [`Budget`].
 const WATCHERS_PER_BUDGET_UNIT: u32 = 16;
 
-/// How long the result of [`Watchers::oldest`] is cached.
+/// How long the result of [`Watchers::oldest`] is cached for each stream and watcher, so that
+/// finding it takes a few percent of the time at most.
+const OLDEST_CACHE_TTL_PER_ENTRY: Duration = Duration::from_micros(1);
+
+/// How long the result of [`Watchers::oldest`] is cached at least.
 const OLDEST_CACHE_TTL: Duration = Duration::from_millis(10);
 
 impl Watchers {
@@ -224,6 +222,25 @@ impl Watchers {
         self.streams[slot as usize] = Some(Stream::new(progress_at));
         self.timers.insert((progress_at, slot));
         StreamId(slot)
+    }
+
+    /// Works like [`Watchers::close`], but takes one step of `budget` for each watcher and each queued response. Returns
+    /// `false` if the budget ran out. The caller must then call this again, and must not poll the stream in between.
+    pub fn close_in_slices(&mut self, id: StreamId, budget: &mut Budget) -> bool {
+        while let Some((_, &slot)) = self.stream(id.0).watchers.first_key_value() {
+            if !budget.spend() {
+                return false;
+            }
+            self.remove(slot);
+        }
+        while let Some(item) = self.stream(id.0).pop() {
+            self.on_dequeued(item);
+            if !budget.spend() {
+                return false;
+            }
+        }
+        self.close(id);
+        true
     }
 
     /// Closes a stream, removes its watchers and discards its queued responses.
@@ -508,22 +525,16 @@ impl Watchers {
         }
     }
 
-    /// Returns whether more than [`CONTROL_MESSAGES_MAX`] responses without events are queued. The caller
-    /// must then close the stream.
-    pub fn is_flooded(&self, id: StreamId) -> bool {
-        self.streams[id.0 as usize]
-            .as_ref()
-            .is_some_and(|stream| stream.control_messages() > CONTROL_MESSAGES_MAX)
-    }
-
     /// Returns the oldest revision that reclaim must keep readable for the watchers, or `None` if they need
     /// nothing.
     ///
-    /// This is called in every event-loop iteration, so the result is cached for 10 ms. A cached result is
+    /// This is called in every event-loop iteration, so the result is cached for 10 ms or more. A cached result is
     /// always safe: cursors only move forward, and creating a watcher lowers the cached value immediately.
     pub fn oldest(&mut self, now: Instant) -> Option<Revision> {
+        let entries = self.streams.len() + self.synced + self.unsynced;
+        let ttl = OLDEST_CACHE_TTL.max(OLDEST_CACHE_TTL_PER_ENTRY * entries as u32);
         match self.oldest {
-            Some((at, oldest)) if now.saturating_duration_since(at) < OLDEST_CACHE_TTL => oldest,
+            Some((at, oldest)) if now.saturating_duration_since(at) < ttl => oldest,
             _ => {
                 let oldest = self.find_oldest();
                 self.oldest = Some((now, oldest));

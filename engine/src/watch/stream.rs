@@ -217,6 +217,9 @@ impl Stream {
 
     /// Returns the revision of the first `Events` item in the queue.
     pub(super) fn first_event_revision(&self) -> Option<Revision> {
+        if self.events == 0 {
+            return None;
+        }
         self.queue.iter().find_map(|item| match item {
             QueueItem::Events { revision, .. } => Some(*revision),
             _ => None,

@@ -62,12 +62,10 @@ pub(super) struct Call {
     pub(super) inbox_read: usize,
     /// The memory currently accounted to the connection for `inbox`, `metadata` and `charged_bytes`.
     pub(super) accounted_bytes: usize,
-    /// The memory currently accounted as exempt, for `working_bytes` and the unused capacity of `inbox`.
-    pub(super) exempt_bytes: usize,
     /// The memory that the service layer holds for this call's requests and responses.
     pub(super) charged_bytes: usize,
-    /// The memory that the service layer uses to compute this call's response.
-    pub(super) working_bytes: usize,
+    /// The call's part of [`Server::unanswered_bytes`](super::Server::unanswered_bytes).
+    pub(super) unanswered_bytes: usize,
     /// The time at which the call was reported, or `None` if [`CallStats`] has not been given the time.
     pub(super) received_at: Option<Instant>,
     /// The timestamps of the call's later processing stages.
@@ -85,9 +83,8 @@ pub(super) struct Call {
     /// Whether the server's heap of message deadlines has an entry for this streaming call, possibly for an
     /// earlier message.
     pub(super) has_timer: bool,
-    /// The length of `inbox` when the deadline of the message was last set, or `None` if the call has been
-    /// granted credit since.
-    pub(super) checked_len: Option<u32>,
+    /// The length of `inbox` when the deadline of the message was last set.
+    pub(super) checked_len: u32,
     pub(super) half_closed: bool,
     pub(super) headers_sent: bool,
     /// Bytes of the response message announced by `begin_message` that have not been pushed yet.
@@ -107,9 +104,8 @@ impl Call {
             inbox: Vec::new(),
             inbox_read: 0,
             accounted_bytes: 0,
-            exempt_bytes: 0,
             charged_bytes: 0,
-            working_bytes: 0,
+            unanswered_bytes: 0,
             received_at: None,
             timings: CallTimings::default(),
             request_bytes: 0,
@@ -118,7 +114,7 @@ impl Call {
             unmetered: Traffic::default(),
             message_deadline: None,
             has_timer: false,
-            checked_len: None,
+            checked_len: 0,
             half_closed: false,
             headers_sent: false,
             message_left: 0,
@@ -216,8 +212,8 @@ impl Call {
     /// Returns whether the incomplete message has made progress since the previous call of this method.
     pub(super) fn take_progress(&mut self) -> bool {
         let len = self.inbox.len() - self.inbox_read;
-        let before = self.checked_len.replace(len as u32);
-        before.is_none_or(|before| len >= before as usize + MESSAGE_PROGRESS_BYTES_MIN)
+        let before = std::mem::replace(&mut self.checked_len, len as u32);
+        len >= before as usize + MESSAGE_PROGRESS_BYTES_MIN
     }
 
     /// Appends to the inbox. Its capacity doubles as usual, but not beyond the end of a message that fills
@@ -236,11 +232,10 @@ impl Call {
 
     /// Updates the connection's memory accounting with the memory that the call holds now.
     pub(super) fn account_memory(&mut self, http: &mut Connection) {
-        let held = self.inbox.len() + self.metadata.text.len() + self.charged_bytes;
-        http.account_memory(held, std::mem::replace(&mut self.accounted_bytes, held));
         let spare = (self.inbox.capacity() - self.inbox.len()).saturating_sub(RETAINED_BYTES_MAX);
-        let exempt = self.working_bytes + spare;
-        http.account_exempt_memory(exempt, std::mem::replace(&mut self.exempt_bytes, exempt));
+        let held = self.inbox.len() + spare + self.metadata.text.len() + self.charged_bytes;
+        http.account_memory(held, self.accounted_bytes);
+        self.accounted_bytes = held;
     }
 
     /// Discards delivered messages from the inbox. If undelivered bytes follow, they are moved only after
@@ -264,8 +259,7 @@ impl Call {
         self.inbox_read = 0;
         self.metadata.text.clear();
         self.metadata.text.shrink_to(retained);
-        (self.charged_bytes, self.working_bytes) = (0, 0);
-        http.account_exempt_memory(0, std::mem::take(&mut self.exempt_bytes));
+        self.charged_bytes = 0;
         http.account_memory(0, std::mem::take(&mut self.accounted_bytes));
     }
 }

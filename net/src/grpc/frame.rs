@@ -22,10 +22,7 @@ pub enum Parsed<'a> {
         rest: &'a [u8],
     },
     /// The first message is incomplete.
-    Incomplete {
-        /// The number of bytes missing from the message or, if its length is not known yet, from the prefix.
-        missing: usize,
-    },
+    Incomplete,
 }
 
 /// Parses the first message in `body`.
@@ -36,13 +33,13 @@ pub enum Parsed<'a> {
 /// `Internal` if a complete message has an invalid compression flag. The texts are grpc-go's.
 pub fn parse(body: &[u8], message_len_max: usize) -> Result<Parsed<'_>, Status> {
     let Some((prefix, rest)) = body.split_first_chunk::<PREFIX_LEN>() else {
-        return Ok(Parsed::Incomplete { missing: PREFIX_LEN - body.len() });
+        return Ok(Parsed::Incomplete);
     };
     let flag = prefix[0];
     let len = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
     check_len(len, message_len_max)?;
     let Some((message, rest)) = rest.split_at_checked(len) else {
-        return Ok(Parsed::Incomplete { missing: len - rest.len() });
+        return Ok(Parsed::Incomplete);
     };
     if flag > 1 {
         return Err(Status::new(Code::Internal, format!("grpc: received unexpected payload format {flag}")));
@@ -100,9 +97,9 @@ mod tests {
     #[test]
     fn complete_and_partial_messages_are_parsed() {
         let check = |body: &[u8], expected: Parsed<'_>| assert_eq!(parse(body, 10).unwrap(), expected);
-        check(&[], Parsed::Incomplete { missing: 5 });
-        check(&[0, 0, 0], Parsed::Incomplete { missing: 2 });
-        check(&[0, 0, 0, 0, 9, 1], Parsed::Incomplete { missing: 8 });
+        check(&[], Parsed::Incomplete);
+        check(&[0, 0, 0], Parsed::Incomplete);
+        check(&[0, 0, 0, 0, 9, 1], Parsed::Incomplete);
         check(&[0, 0, 0, 0, 0], Parsed::Message { compressed: false, message: &[], rest: &[] });
         check(&[1, 0, 0, 0, 2, 7, 8, 9], Parsed::Message { compressed: true, message: &[7, 8], rest: &[9] });
     }

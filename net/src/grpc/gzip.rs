@@ -5,9 +5,6 @@ use super::status::{Code, Status};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use std::io::{ErrorKind, Read, Write};
 
-/// The highest factor by which DEFLATE data can grow when it is decompressed.
-pub(super) const RATIO_MAX: usize = 1032;
-
 /// Decompresses `message` into `out`, replacing its contents. Fails with grpc-go's error text if the data is
 /// invalid or expands to more than `len_max` bytes.
 pub(super) fn inflate(message: &[u8], len_max: usize, out: &mut Vec<u8>) -> Result<(), Status> {

@@ -4,16 +4,13 @@
 //! This module only collects the headers and the body of each request. The caller responds using
 //! `service::http`, as it does for HTTP/1.1.
 
+use std::collections::{BTreeMap, VecDeque};
+use std::task::{Context, Poll, Waker};
+
 use super::call::CallId;
-use crate::h2::{Connection, Reason, abuse::MEMORY_FULL, abuse::MESSAGE_PROGRESS_BYTES_MIN};
+use crate::h2::Connection;
+use crate::h2::abuse::MESSAGE_PROGRESS_BYTES_MIN;
 use crate::hpack::{FieldList, FieldName};
-
-/// Maximum number of non-gRPC HTTP requests in flight on one connection. Further streams are refused.
-pub const HTTP_REQUESTS_MAX: usize = 4096;
-
-/// The bytes that are reserved for each byte of a large JSON request. They cover the spare capacity of its buffer and
-/// the copies that its conversion makes.
-pub const RESERVED_BYTES_PER_JSON_BYTE: usize = 5;
 
 /// A non-gRPC HTTP request received over HTTP/2.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,40 +98,57 @@ impl HttpRequest {
 
 /// The non-gRPC HTTP requests of one connection whose responses have not ended yet.
 ///
-/// A request whose body is incomplete occupies one of the [`HTTP_REQUESTS_MAX`] entries, and its body counts
-/// towards the connection's memory limit. It has the same deadline as an incomplete gRPC message.
+/// The body of a request counts towards the connection's memory until the caller takes it, and has the same deadline
+/// as an incomplete gRPC message.
 #[derive(Debug, Default)]
-pub(super) struct HttpRequests(Vec<PendingRequest>);
+pub(super) struct HttpRequests {
+    pending: BTreeMap<u64, PendingRequest>,
+    /// The complete requests that the caller has not taken. Some of them may have been reset.
+    complete: VecDeque<CallId>,
+}
 
 #[derive(Debug)]
 struct PendingRequest {
-    call: CallId,
     /// The request, until [`HttpRequests::poll`] passes it to the caller.
     request: Option<HttpRequest>,
     /// Whether the body has ended or has exceeded the size limit.
     is_complete: bool,
     /// The memory accounted to the connection for the headers and the body.
     accounted_bytes: usize,
-    /// The length of the body when its progress was last checked, or `None` if it has been granted credit
-    /// since.
-    checked_len: Option<usize>,
+    /// The length of the body when its progress was last checked.
+    checked_len: usize,
+    /// Whether the stream has had a turn since the last part of the response was sent.
+    is_writable: bool,
+    /// The task that produces the response. It is woken by a turn and by the end of the request.
+    task: Option<Waker>,
+}
+
+impl Drop for PendingRequest {
+    fn drop(&mut self) {
+        if let Some(task) = self.task.take() {
+            task.wake();
+        }
+    }
 }
 
 impl HttpRequests {
     /// Adds a request whose headers have arrived. `is_complete` is true if it has no body.
     pub(super) fn begin(&mut self, request: HttpRequest, is_complete: bool, http: &mut Connection) {
-        if self.0.len() == HTTP_REQUESTS_MAX {
-            return http.reset(request.call.0, Reason::RefusedStream);
-        }
-        let accounted_bytes = request.header_bytes();
+        let (call, accounted_bytes) = (request.call, request.header_bytes());
         http.account_memory(accounted_bytes, 0);
-        self.0.push(PendingRequest {
-            call: request.call,
-            request: Some(request),
+        let request = Some(request);
+        let pending = PendingRequest {
+            request,
             is_complete,
             accounted_bytes,
-            checked_len: None,
-        });
+            checked_len: 0,
+            is_writable: true,
+            task: None,
+        };
+        self.pending.insert(call.to_u64(), pending);
+        if is_complete {
+            self.complete.push_back(call);
+        }
     }
 
     /// Appends `payload` to the body of a request. Once the body exceeds `len_max` bytes, the request is
@@ -147,76 +161,81 @@ impl HttpRequests {
         len_max: usize,
         http: &mut Connection,
     ) {
-        let Some(pending) = self.0.iter_mut().find(|pending| pending.call == call) else { return };
+        let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return };
         let Some(request) = pending.request.as_mut().filter(|_| !pending.is_complete) else { return };
-        if http.is_full() {
-            http.record_limit(MEMORY_FULL);
-            http.reset(call.0, Reason::EnhanceYourCalm);
-            return self.end(call, http);
-        }
         let capacity = request.body.capacity();
         request.body.extend_from_slice(payload);
         let added = request.body.capacity() - capacity;
         http.account_memory(added, 0);
         pending.accounted_bytes += added;
         pending.is_complete = is_end || request.body.len() > len_max;
-        let len = request.body.len();
         if pending.is_complete {
-            return http.end_message(call.0, len * RESERVED_BYTES_PER_JSON_BYTE);
+            self.complete.push_back(call);
         }
-        let room = len_max + 1 - len;
-        let left = http.body_left(call.0).map(|left| left.min(room as u64) as usize);
-        let missing = left.unwrap_or(room);
-        http.expect_data(
-            call.0,
-            len,
-            missing,
-            left.map_or(0, |left| (len + left) * RESERVED_BYTES_PER_JSON_BYTE),
-        );
-        if missing == 0 {
-            // nghttp2 does not send even the empty frame that ends the stream while the window is closed.
-            http.expect_small_message(call.0);
-        }
+    }
+
+    /// Returns the memory that is accounted for a request in bytes, or `None` if it has ended.
+    pub(super) fn memory_bytes(&self, call: CallId) -> Option<usize> {
+        self.pending.get(&call.to_u64()).map(|pending| pending.accounted_bytes)
     }
 
     /// Returns whether the body of a request has not ended.
     pub(super) fn is_incomplete(&self, call: CallId) -> bool {
-        self.0.iter().any(|pending| pending.call == call && !pending.is_complete)
+        self.pending.get(&call.to_u64()).is_some_and(|pending| !pending.is_complete)
     }
 
     /// Returns whether the body of a request has made progress since the previous call of this method, or
     /// `None` if no more of it is expected.
     pub(super) fn take_progress(&mut self, call: CallId) -> Option<bool> {
-        let pending = self.0.iter_mut().rfind(|pending| pending.call == call && !pending.is_complete)?;
+        let pending = self.pending.get_mut(&call.to_u64()).filter(|pending| !pending.is_complete)?;
         let len = pending.request.as_ref()?.body.len();
-        Some(pending.checked_len.replace(len).is_none_or(|before| len >= before + MESSAGE_PROGRESS_BYTES_MIN))
+        let before = std::mem::replace(&mut pending.checked_len, len);
+        Some(len >= before + MESSAGE_PROGRESS_BYTES_MIN)
     }
 
-    /// Records that a request has been granted credit, which counts as progress.
-    pub(super) fn on_credit(&mut self, call: CallId) {
-        self.0
-            .iter_mut()
-            .filter(|pending| pending.call == call)
-            .for_each(|pending| pending.checked_len = None);
-    }
-
-    /// Drops a request whose stream was reset. A request that the caller already has is kept until the caller
-    /// ends its response.
-    pub(super) fn on_reset(&mut self, call: CallId, http: &mut Connection) {
-        if self.0.iter().any(|pending| pending.call == call && pending.request.is_some()) {
-            self.end(call, http);
+    /// Takes the next complete request. From now on, the caller accounts for its body.
+    pub(super) fn poll(&mut self, http: &mut Connection) -> Option<HttpRequest> {
+        loop {
+            let call = self.complete.pop_front()?;
+            let Some(pending) = self.pending.get_mut(&call.to_u64()) else { continue };
+            let request = pending.request.take().expect("a request is completed only once");
+            pending.accounted_bytes -= request.body.capacity();
+            http.account_memory(0, request.body.capacity());
+            return Some(request);
         }
     }
 
-    /// Takes the next complete request.
-    pub(super) fn poll(&mut self) -> Option<HttpRequest> {
-        self.0.iter_mut().find(|pending| pending.is_complete && pending.request.is_some())?.request.take()
+    /// Sends a part of a response, and asks for a turn for the next one.
+    pub(super) fn send(&mut self, call: CallId, part: &[u8], http: &mut Connection) {
+        let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return };
+        http.send_data(call.0, |out| out.extend_from_slice(part));
+        pending.is_writable = http.send_capacity(call.0) > 0;
+        if !pending.is_writable {
+            http.want_writable(call.0);
+        }
     }
 
-    /// Removes a request and releases the memory accounted for it.
+    /// Lets the task of a request send the next part of its response.
+    pub(super) fn on_turn(&mut self, call: CallId) {
+        let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return };
+        pending.is_writable = true;
+        if let Some(task) = pending.task.take() {
+            task.wake();
+        }
+    }
+
+    /// See [`Server::poll_http_writable`](super::Server::poll_http_writable).
+    pub(super) fn poll_writable(&mut self, call: CallId, context: &mut Context<'_>) -> Poll<bool> {
+        let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return Poll::Ready(false) };
+        pending.task = Some(context.waker().clone());
+        if pending.is_writable { Poll::Ready(true) } else { Poll::Pending }
+    }
+
+    /// Removes a request, releases the memory accounted for it, and wakes its task.
     pub(super) fn end(&mut self, call: CallId, http: &mut Connection) {
-        let Some(at) = self.0.iter().position(|pending| pending.call == call) else { return };
-        http.account_memory(0, self.0.remove(at).accounted_bytes);
+        if let Some(pending) = self.pending.remove(&call.to_u64()) {
+            http.account_memory(0, pending.accounted_bytes);
+        }
     }
 }
 

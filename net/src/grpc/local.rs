@@ -10,12 +10,14 @@
 //!
 //! A caller that holds memory for its client, as the JSON gateway does, adds it to the call with
 //! [`LocalCall::charge`], and its work with [`LocalCall::charge_work`]. If the memory limit is exceeded, a
-//! call of the client that holds the most is *evicted*. Before a caller reads a large request, it waits for
-//! [`LocalCall::poll_reserved`], which takes the place of flow-control credit.
+//! call of the client that holds the most is *evicted*. A response message is held in full, so the service layer
+//! can [delay](LocalServer::delay_large_responses) a large one until there is memory for it.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
@@ -26,8 +28,8 @@ use super::metadata::{Metadata, MethodId, MethodKind};
 use super::server::{DEADLINE_TEXT, Event};
 use super::stats::{CallProgress, CallStats, CallTimings, Resource};
 use super::status::{Code, Status};
-use crate::h2::{BYTES_PER_UNIT, CreditRequest, CreditUse};
-use crate::usage::{CallOrigin, ClientInfo};
+use crate::h2::BYTES_PER_UNIT;
+use crate::usage::CallOrigin;
 
 /// A streamed response pauses while this many bytes of complete messages have not been read.
 pub const UNREAD_BYTES_MAX: usize = 64 << 10;
@@ -125,14 +127,6 @@ struct Shared {
     is_charge_unchecked: bool,
     /// The units of work that the caller has done since the last turn.
     caller_work: u32,
-    /// The bytes for which the caller waits in [`LocalCall::poll_reserved`], or 0.
-    wanted_bytes: usize,
-    /// The bytes that have been reserved for the caller's request, until its response begins.
-    reserved_bytes: usize,
-    /// The bytes of that request that the client has yet to send.
-    missing_bytes: usize,
-    /// The bytes that have been passed to [`LocalCall::on_received`].
-    received_bytes: u64,
     /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
     stored: Vec<u8>,
     stored_taken: usize,
@@ -269,43 +263,6 @@ impl LocalCall {
         shared.wake_server();
     }
 
-    /// Asks to receive a request of at most `bytes` bytes from the client, and releases any earlier
-    /// reservation. The new one lasts until the first response or the end of the call.
-    pub fn reserve(&self, bytes: usize) {
-        let mut shared = self.shared.borrow_mut();
-        (shared.wanted_bytes, shared.reserved_bytes, shared.missing_bytes) = (bytes, 0, 0);
-        shared.wake_server();
-    }
-
-    /// Sets how many bytes of the reserved request the client has yet to send, at most. While that is not 0, the
-    /// reservation counts only as long as [`Self::on_received`] reports progress.
-    pub fn expect_input(&self, bytes: usize) {
-        let mut shared = self.shared.borrow_mut();
-        if std::mem::replace(&mut shared.missing_bytes, bytes) != bytes {
-            shared.wake_server();
-        }
-    }
-
-    /// Records that `len` bytes have arrived from the client.
-    pub fn on_received(&self, len: usize) {
-        let mut shared = self.shared.borrow_mut();
-        shared.missing_bytes = shared.missing_bytes.saturating_sub(len);
-        shared.received_bytes += len as u64;
-    }
-
-    /// Returns whether a reservation has been granted and has not been released.
-    pub fn has_reservation(&self) -> bool {
-        let shared = self.shared.borrow();
-        shared.reserved_bytes > 0 && shared.status.is_none()
-    }
-
-    /// Polls until the last [`Self::reserve`] has been granted, or the call has ended.
-    pub fn poll_reserved(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut shared = self.shared.borrow_mut();
-        shared.reader = Some(context.waker().clone());
-        if shared.wanted_bytes == 0 || shared.status.is_some() { Poll::Ready(()) } else { Poll::Pending }
-    }
-
     /// Polls until the last [`Self::charge`] has been compared with the memory limit. The task is also woken
     /// if the call is evicted later.
     ///
@@ -320,6 +277,20 @@ impl LocalCall {
             (false, true) => Poll::Pending,
             (false, false) => Poll::Ready(Ok(())),
         }
+    }
+
+    /// Runs `work` while [`Self::poll_charged`] is ready.
+    ///
+    /// # Errors
+    ///
+    /// Drops `work` and returns `ResourceExhausted` if the call is evicted first.
+    pub async fn unless_evicted<T>(&self, work: impl Future<Output = T>) -> Result<T, Status> {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            ready!(self.poll_charged(context))?;
+            work.as_mut().poll(context).map(Ok)
+        })
+        .await
     }
 
     /// Replaces the charge with `data`, which the call keeps until [`Self::take_stored`] has returned it.
@@ -345,6 +316,8 @@ impl LocalCall {
         let rest = &shared.stored[shared.stored_taken..];
         let part = rest[..rest.len().min(len_max)].to_vec();
         shared.stored_taken += part.len();
+        // The service layer learns from this that the client is reading.
+        shared.wake_server();
         if shared.stored_taken == shared.stored.len() {
             drop(shared);
             self.store(Vec::new());
@@ -365,6 +338,17 @@ impl Drop for LocalCall {
     }
 }
 
+/// The stage of a response message of more than [`UNREAD_BYTES_MAX`] bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LargeResponse {
+    /// The message waits for this many bytes of memory.
+    Delayed(usize),
+    /// The message is being assembled or converted, which does not depend on the client.
+    Building,
+    /// The message stays in memory until the client has read it.
+    Sending,
+}
+
 /// The service layer's end of a local call.
 ///
 /// Methods that [`Server`](super::Server) also has behave as they do there. They take no call ID, because
@@ -382,7 +366,12 @@ pub struct LocalServer {
     partial: Vec<u8>,
     /// The total length of all responses so far, including their gRPC prefixes.
     sent_bytes: usize,
+    /// The number of complete response messages so far.
+    message_count: u64,
     wants_writable: bool,
+    delays_large_responses: bool,
+    /// Whether the current message waits for [`LocalServer::allow_response`].
+    is_delayed: bool,
     /// Whether the call was aborted and [`Event::Cancelled`] has not been returned yet.
     is_cancel_pending: bool,
 }
@@ -399,21 +388,37 @@ impl LocalServer {
         ready_calls: Rc<ReadyCalls>,
         key: u64,
     ) -> (LocalServer, LocalCall) {
+        let (mut server, caller) = LocalServer::for_charges(stats, ready_calls, key);
+        server.message_len_max = message_len_max;
+        server.deadline = metadata.timeout.and_then(|timeout| now.checked_add(timeout));
+        Rc::make_mut(&mut server.call.origin.client).user_agent = metadata.user_agent();
+        server.call.method = method;
+        server.call.kind = kind;
+        server.call.metadata = metadata;
+        server.call.restart(LOCAL_CALL_ID, false);
+        (server, caller)
+    }
+
+    /// Creates two ends that carry only the charges of a caller, as those of a call do after it has ended.
+    pub fn for_charges(
+        stats: Rc<CallStats>,
+        ready_calls: Rc<ReadyCalls>,
+        key: u64,
+    ) -> (LocalServer, LocalCall) {
         let shared = Rc::new(RefCell::new(Shared { key, ready_calls, ..Shared::default() }));
-        let deadline = metadata.timeout.and_then(|timeout| now.checked_add(timeout));
-        let client = ClientInfo { user_agent: metadata.user_agent(), ..ClientInfo::default() };
-        let mut call = Call { method, kind, metadata, ..Call::vacant(Rc::new(client)) };
-        call.restart(LOCAL_CALL_ID, false);
         let server = LocalServer {
             shared: Rc::clone(&shared),
-            call,
+            call: Call::vacant(Rc::default()),
             stats,
-            message_len_max,
-            deadline,
+            message_len_max: 0,
+            deadline: None,
             work_left: 0,
             partial: Vec::new(),
             sent_bytes: 0,
+            message_count: 0,
             wants_writable: false,
+            delays_large_responses: false,
+            is_delayed: false,
             is_cancel_pending: false,
         };
         (server, LocalCall { shared, has_ended: false })
@@ -440,37 +445,46 @@ impl LocalServer {
         self.shared.borrow().caller_work
     }
 
-    /// Returns the reservation for which the caller waits.
-    pub fn next_credit_request(&self) -> Option<CreditRequest> {
-        let message_bytes = self.shared.borrow().wanted_bytes;
-        (self.is_live() && message_bytes > 0).then_some(CreditRequest { message_bytes, received_bytes: 0 })
+    /// Makes each response message of more than [`UNREAD_BYTES_MAX`] bytes wait for [`Self::allow_response`] before its
+    /// memory is taken.
+    pub fn delay_large_responses(&mut self) {
+        self.delays_large_responses = true;
     }
 
-    /// Returns the state of the caller's reservation.
-    pub fn credit_use(&self) -> CreditUse {
+    /// Returns the stage of the call's large response, or `None` if it has none or does not delay them.
+    pub fn large_response(&self) -> Option<LargeResponse> {
         let shared = self.shared.borrow();
-        let reserved_bytes = if self.is_live() { shared.reserved_bytes } else { 0 };
-        let granted_bytes = if reserved_bytes > 0 { shared.missing_bytes } else { 0 };
-        CreditUse {
-            reserved_bytes,
-            granted_bytes,
-            received_bytes: shared.received_bytes,
-            unanswered_bytes: 0,
+        let is_converted = shared.caller_bytes > UNREAD_BYTES_MAX && self.sent_bytes > 0;
+        if !self.delays_large_responses {
+            None
+        } else if shared.stored.len() > UNREAD_BYTES_MAX {
+            Some(LargeResponse::Sending)
+        } else if self.call.message_left > 0 && !self.is_delayed {
+            Some(LargeResponse::Building)
+        } else if is_converted || shared.responses.bytes > UNREAD_BYTES_MAX {
+            // The caller of a stream converts a message only when its client has taken the previous one.
+            let is_only_message = !self.is_live() && self.message_count == 1;
+            Some(if is_only_message { LargeResponse::Building } else { LargeResponse::Sending })
+        } else {
+            self.is_delayed.then_some(LargeResponse::Delayed(self.call.message_left as usize))
         }
     }
 
-    /// Grants the reservation for which the caller waits. If `has_waited` is set, the call counts as slowed
-    /// down.
-    pub fn grant_credit(&mut self, has_waited: bool) {
-        self.call.timings.slowed_by = has_waited.then_some(Resource::Memory);
-        let mut shared = self.shared.borrow_mut();
-        shared.reserved_bytes = std::mem::take(&mut shared.wanted_bytes);
-        shared.wake_caller();
+    /// Lets a [delayed](LargeResponse::Delayed) response be built. If `has_waited` is set, the call counts as slowed down.
+    pub fn allow_response(&mut self, has_waited: bool) {
+        self.is_delayed = false;
+        if has_waited {
+            self.call.timings.slowed_by = Some(Resource::Memory);
+        }
+        self.shared.borrow_mut().wake_server();
     }
 
-    /// Releases the reservation of a call whose response may not come for a long time.
-    pub fn release_credit(&mut self) {
-        self.shared.borrow_mut().reserved_bytes = 0;
+    /// Returns whether the caller holds memory until its client has sent the rest of a request or has read a response.
+    pub fn awaits_client(&self) -> bool {
+        let shared = self.shared.borrow();
+        self.call.phase == CallPhase::Receiving
+            || shared.input_bytes > UNREAD_BYTES_MAX
+            || !shared.stored.is_empty()
     }
 
     /// Starts a turn of `units` units of work after the call was taken from [`ReadyCalls`]. The work that the
@@ -558,7 +572,7 @@ impl LocalServer {
         true
     }
 
-    /// Starts a response message of exactly `len` bytes, which all count as buffered from now on. Returns
+    /// Starts a response message of exactly `len` bytes, which all count as buffered unless it is delayed. Returns
     /// `false` if the call has ended, or fails it because the message is too long.
     ///
     /// # Panics
@@ -573,6 +587,7 @@ impl LocalServer {
         }
         assert!(self.call.message_left == 0, "the previous message is incomplete");
         self.call.message_left = len;
+        self.is_delayed = self.delays_large_responses && len > UNREAD_BYTES_MAX as u64;
         self.call.on_response(len, &self.stats);
         if len == 0 {
             self.complete_message();
@@ -592,7 +607,9 @@ impl LocalServer {
             return false;
         }
         let (start, left) = (self.partial.len(), self.call.message_left);
-        self.partial.reserve_exact(left as usize);
+        if !self.is_delayed {
+            self.partial.reserve_exact(left as usize);
+        }
         encode(&mut self.partial);
         let pushed = self.partial.len() - start;
         assert!(pushed as u64 <= left, "pushed {pushed} bytes, but the message needs only {left} more");
@@ -608,9 +625,10 @@ impl LocalServer {
 
     fn complete_message(&mut self) {
         self.sent_bytes += PREFIX_LEN;
+        self.message_count += 1;
+        self.is_delayed = false;
         let mut shared = self.shared.borrow_mut();
         shared.responses.push(std::mem::take(&mut self.partial));
-        shared.reserved_bytes = 0;
         shared.wake_caller();
     }
 
@@ -622,7 +640,10 @@ impl LocalServer {
         }
         self.call.end(status.code, &self.stats);
         let is_truncated = std::mem::take(&mut self.call.message_left) > 0 && status.code == Code::Ok;
-        (self.partial, self.call.charged_bytes, self.wants_writable) = (Vec::new(), 0, false);
+        self.partial = Vec::new();
+        self.call.charged_bytes = 0;
+        self.wants_writable = false;
+        self.is_delayed = false;
         let mut shared = self.shared.borrow_mut();
         shared.requests = MessageQueue::default();
         shared.was_proposed = self.call.timings.progress == CallProgress::Proposed;
@@ -668,10 +689,17 @@ impl LocalServer {
         self.wants_writable = self.is_live();
     }
 
-    /// Returns the call and the number of bytes that it should send, if it has asked to send and may do so.
+    /// Returns the call if it has asked to send and may do so.
+    pub fn peek_writable(&self) -> Option<CallId> {
+        (self.wants_writable && !self.is_delayed && self.queued() < UNREAD_BYTES_MAX).then_some(self.call.id)
+    }
+
+    /// Works like [`Self::peek_writable`], but only once for each request. Also returns the number of bytes that the call
+    /// should send.
     pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
-        let room = UNREAD_BYTES_MAX.saturating_sub(self.queued());
-        (room > 0 && std::mem::take(&mut self.wants_writable)).then_some((self.call.id, room))
+        let call = self.peek_writable()?;
+        self.wants_writable = false;
+        Some((call, UNREAD_BYTES_MAX - self.queued()))
     }
 
     /// Returns the memory of the complete response messages that the caller has not read, in bytes.
@@ -706,7 +734,8 @@ impl LocalServer {
     /// Returns the memory that is held for the call, in bytes.
     pub fn buffered_bytes(&self) -> usize {
         let shared = self.shared.borrow();
-        let assembled = self.partial.len() + self.call.message_left as usize;
+        let assembled =
+            self.partial.len() + if self.is_delayed { 0 } else { self.call.message_left as usize };
         shared.requests.bytes
             + shared.responses.bytes
             + assembled

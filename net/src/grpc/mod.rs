@@ -19,7 +19,7 @@
 //!    `input` and from the server, so copy anything that is needed later, or encode it into a proposal. After
 //!    dropping the event, respond by its [`CallId`], either immediately or in a later iteration.
 //! 3. Write responses, including those that completed elsewhere in the meantime. Then call
-//!    [`Server::poll_writable`] until it returns `None`, to continue large responses and streams (see
+//!    [`Server::poll_writable`] until it returns `None`, to send queued data and continue large responses (see
 //!    [`Server::begin_message`] and [`Server::want_writable`]).
 //! 4. Write [`Server::output`] to the socket in one call, and pass the number of bytes written to
 //!    [`Server::consume_output`]. This may make calls writable, so repeat from step 3 until the output stays
@@ -52,7 +52,7 @@
 //!
 //! A gRPC message starts with its length, so the caller first passes the total length to
 //! [`Server::begin_message`]. [`Server::poll_writable`] then reports the call, with a budget in bytes,
-//! whenever the flow-control windows and the output can take more data. The caller adds about that many bytes
+//! whenever it is the turn of its stream. The caller adds about that many bytes
 //! with [`Server::push_chunk`], and finishes the call when the message is complete.
 //!
 //! If the data is not available yet, the caller can push it later. The call is reported again only after a
@@ -62,8 +62,7 @@
 //!
 //! The behaviour was compared frame by frame with grpc-go 1.71. The remaining differences are deliberate:
 //!
-//! - Flow-control credit is returned in larger steps, and no PINGs are sent to estimate the bandwidth. The
-//!   caller may withhold it; see [`crate::h2::Connection::manage_credit`].
+//! - Fewer PINGs are sent to measure the link, and the receive window can also shrink; see [`crate::h2::flow`].
 //! - HTTP/2 rules are enforced more strictly. A `te` other than `trailers`, a missing `:path` or `:scheme`, a
 //!   wrong `content-length`, and frames for idle or closed streams are errors.
 //! - Binary (`-bin`) headers, which etcd does not use, are not decoded.
@@ -83,7 +82,7 @@ pub mod stats;
 pub mod status;
 
 pub use call::CallId;
-pub use http::{HttpRequest, RESERVED_BYTES_PER_JSON_BYTE};
+pub use http::HttpRequest;
 pub use local::LocalCall;
 pub use metadata::{Lookup, Metadata, MethodId, MethodKind, Route};
 pub use server::{Config, Event, Server};

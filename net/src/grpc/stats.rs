@@ -48,7 +48,7 @@ pub enum CallProgress {
 pub enum Resource {
     /// The time of the event loop. The input of the call's connection was paused.
     EventLoop,
-    /// The memory for clients. Flow-control credit was withheld.
+    /// The memory for clients. The call's connection was not read, or its JSON response waited to be built.
     Memory,
     /// The budget for proposals. The call waited in the queue of writes.
     Proposals,

@@ -3,12 +3,27 @@
 //! A send window can become negative, because the peer may lower SETTINGS_INITIAL_WINDOW_SIZE after data has
 //! been sent.
 //!
-//! Credit for a receive window is normally returned as soon as half of it has been consumed. The window also
-//! doubles each time, up to a maximum, so that it soon stops limiting the speed of an upload. The connection
-//! withholds the credit of a stream while its client must be slowed down (see `connection::credit`), and a
-//! receive window can then become negative too.
+//! The server consumes all request data as it arrives, so its receive windows do not limit memory. They decide how
+//! much data may wait in the buffers of the link, where a lease renewal cannot overtake it. The window of the
+//! connection therefore follows the link's bandwidth and delay, as in grpc-go, and the windows of the streams are
+//! too large to matter.
 
-use super::settings::WINDOW_MAX;
+use std::time::{Duration, Instant};
+
+use super::settings::{WINDOW_DEFAULT, WINDOW_MAX};
+
+/// Size in bytes to which the receive window of a connection may grow. The streams get this window as soon as the
+/// connection first needs more credit.
+pub const RECV_WINDOW_MAX: u32 = 16 << 20;
+
+/// The receive window holds what the link carries in this many round trips. The surplus lets the throughput rise.
+const WINDOW_ROUND_TRIPS: u32 = 3;
+
+/// The receive window holds at least what the link carries in this time, because either end may pause that long.
+const WINDOW_TIME_MIN: Duration = Duration::from_millis(100);
+
+/// A measurement justifies a window of at most this multiple of its bytes. A short burst can be much faster than the link.
+const EXTRAPOLATION_MAX: f64 = 8.0;
 
 /// The number of bytes that the peer currently allows this side to send.
 #[derive(Clone, Copy, Debug)]
@@ -41,85 +56,103 @@ impl SendWindow {
     }
 }
 
-/// The number of bytes that this side currently allows the peer to send.
+/// The number of bytes that this side currently allows the peer to send on all streams together.
+///
+/// The connection sends a PING with new credit, unless one is on its way. The acknowledgement arrives behind the
+/// data that was in flight, and so shows both the throughput and the time that data spends in buffers.
 #[derive(Clone, Copy, Debug)]
 pub struct RecvWindow {
-    available: i64,
-    /// Bytes received since credit was last returned. `available + consumed == size`, unless [`Self::ensure`]
-    /// has granted extra credit.
-    consumed: u32,
+    available: u32,
+    /// The amount to which `available` is refilled.
     size: u32,
-    size_max: u32,
+    /// The round-trip time of the link when its buffers are empty.
+    round_trip: Duration,
+    /// The data since the previous acknowledgement. It measures a steady flow that does not fill the window.
+    since_ack: Measurement,
+    /// The data since the outstanding PING, if there is one. It measures a burst.
+    since_ping: Option<Measurement>,
+}
+
+/// The number of bytes that have arrived since some time.
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    since: Instant,
+    bytes: u64,
+}
+
+impl Measurement {
+    /// Returns the bytes that would arrive in `time` at the throughput up to `now`.
+    fn bytes_in(self, time: Duration, now: Instant) -> u32 {
+        let factor = time.div_duration_f64(now.saturating_duration_since(self.since));
+        (self.bytes as f64 * factor.min(EXTRAPOLATION_MAX)) as u32
+    }
 }
 
 impl RecvWindow {
-    /// Creates a window of `size` bytes that may grow to `size_max` bytes. `size` must not exceed `size_max`.
-    pub fn new(size: u32, size_max: u32) -> RecvWindow {
-        RecvWindow { available: size.into(), consumed: 0, size, size_max }
+    /// Creates a window of `size` bytes.
+    pub fn new(now: Instant, size: u32) -> RecvWindow {
+        let since_ack = Measurement { since: now, bytes: 0 };
+        RecvWindow { available: size, size, round_trip: Duration::MAX, since_ack, since_ping: None }
     }
 
-    /// Records that `bytes` bytes were received. Returns `false` if the peer exceeded the window by more than
-    /// `slack` bytes, which is the size of a reduction that it may not have seen yet.
+    /// Records that `bytes` bytes were received. Returns `false` if the peer has exceeded the window.
     #[must_use]
-    pub fn take(&mut self, bytes: usize, slack: u32) -> bool {
-        if bytes > 0 && bytes as i64 > self.available + i64::from(slack) {
-            return false;
+    pub fn take(&mut self, bytes: u32) -> bool {
+        let Some(available) = self.available.checked_sub(bytes) else { return false };
+        self.available = available;
+        self.since_ack.bytes += u64::from(bytes);
+        if let Some(since_ping) = &mut self.since_ping {
+            since_ping.bytes += u64::from(bytes);
         }
-        self.available -= bytes as i64;
-        self.consumed = self.consumed.saturating_add(bytes as u32).min(self.size_max);
         true
     }
 
-    /// Applies a change of SETTINGS_INITIAL_WINDOW_SIZE by `bytes`.
-    pub fn shift(&mut self, bytes: i64) {
-        self.available += bytes;
-    }
-
-    /// Returns whether the peer may send at least `bytes` bytes.
-    pub fn allows(&self, bytes: usize) -> bool {
-        self.available >= bytes as i64
-    }
-
-    /// Keeps the window from growing beyond `size_max` bytes, or beyond its current size if that is more.
-    pub fn limit_growth(&mut self, size_max: u32) {
-        self.size_max = self.size_max.min(size_max).max(self.size);
-    }
-
-    /// Returns the WINDOW_UPDATE increment to send, if at least half of the window has been consumed. The
-    /// increment includes the growth of the window.
+    /// Returns the WINDOW_UPDATE increment to send, if a quarter of the window is missing.
     pub fn refill(&mut self) -> Option<u32> {
-        if self.consumed < self.size / 2 {
+        let missing = self.size.saturating_sub(self.available);
+        if missing < self.size / 4 {
             return None;
         }
-        let growth = self.size.min(self.size_max - self.size);
-        self.size += growth;
-        let increment = self.consumed + growth;
-        self.consumed = 0;
-        self.available += i64::from(increment);
-        Some(increment)
+        self.available = self.size;
+        Some(missing)
     }
 
-    /// Opens the window to at least `bytes` (capped at about 1 GiB), for a message whose length is already
-    /// known.
-    ///
-    /// Returns the WINDOW_UPDATE increment to send, or `None` if the window is already large enough.
-    pub fn ensure(&mut self, bytes: usize) -> Option<u32> {
-        let bytes = bytes.min(WINDOW_MAX as usize / 2) as i64;
-        let increment = u32::try_from(bytes - self.available).ok().filter(|missing| *missing > 0)?;
-        self.consumed = self.consumed.saturating_sub(increment);
-        self.available = bytes;
-        Some(increment)
+    /// Begins a measurement with the `bytes` that have just arrived, unless one is in progress. Returns whether the
+    /// caller must send a PING.
+    pub fn begin_measurement(&mut self, now: Instant, bytes: u32) -> bool {
+        let is_new = self.since_ping.is_none();
+        self.since_ping.get_or_insert(Measurement { since: now, bytes: bytes.into() });
+        is_new
+    }
+
+    /// Records that the peer has answered a frame within `time`.
+    pub fn on_round_trip(&mut self, time: Duration) {
+        self.round_trip = self.round_trip.min(time);
+    }
+
+    /// Resizes the window when the PING has been acknowledged.
+    pub fn end_measurement(&mut self, now: Instant) {
+        let Some(since_ping) = self.since_ping.take() else { return };
+        let delay = now.saturating_duration_since(since_ping.since);
+        self.on_round_trip(delay);
+        if self.size == WINDOW_DEFAULT {
+            // The buffers cannot be emptier than with the smallest window, so this also notices a longer route.
+            self.round_trip = delay;
+        }
+        let time = WINDOW_TIME_MIN.max(self.round_trip * WINDOW_ROUND_TRIPS);
+        let size = since_ping.bytes_in(time, now).max(self.since_ack.bytes_in(time, now));
+        // Without a long delay, a low throughput only means that the peer had little to send.
+        if size > self.size || delay > time {
+            self.size = size.clamp(WINDOW_DEFAULT, RECV_WINDOW_MAX);
+        }
+        self.since_ack = Measurement { since: now, bytes: 0 };
     }
 }
 
-/// Size in bytes to which the receive window of a connection may grow.
-pub const CONNECTION_WINDOW_MAX: u32 = 16 << 20;
-/// Size in bytes to which the receive window of a stream may grow.
-pub const STREAM_WINDOW_MAX: u32 = 4 << 20;
-
 #[cfg(test)]
 mod tests {
-    use super::super::settings::WINDOW_DEFAULT;
+    use std::collections::VecDeque;
+
     use super::*;
 
     #[test]
@@ -133,40 +166,68 @@ mod tests {
         assert!(!window.adjust(i64::from(WINDOW_MAX)));
     }
 
-    #[test]
-    fn receive_window_refills_at_half_and_grows() {
-        let mut window = RecvWindow::new(WINDOW_DEFAULT, 200_000);
-        assert!(window.take(30_000, 0));
-        assert_eq!(window.refill(), None);
-        assert!(window.take(10_000, 0));
-        assert_eq!(window.refill(), Some(40_000 + 65_535));
-        assert!(window.take(131_070, 0));
-        assert_eq!(window.refill(), Some(131_070 + 200_000 - 131_070));
-        assert!(window.take(200_000, 0));
-        assert!(!window.take(1, 0));
-    }
-
-    #[test]
-    fn known_message_length_opens_the_window_in_one_update() {
-        let mut window = RecvWindow::new(WINDOW_DEFAULT, STREAM_WINDOW_MAX);
-        assert_eq!(window.ensure(1000), None);
-        assert_eq!(window.ensure(1_000_000), Some(1_000_000 - 65_535));
-        assert!(window.take(1_000_000, 0));
-        assert!(!window.take(1, 0));
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn windows_never_overflow(steps in proptest::collection::vec((0usize..3, 0usize..3_000_000), 0..200)) {
-            let mut window = RecvWindow::new(WINDOW_DEFAULT, CONNECTION_WINDOW_MAX);
-            for (kind, bytes) in steps {
-                match kind {
-                    0 => { let _ = window.take(bytes, 0); }
-                    1 => { window.refill(); }
-                    _ => { window.ensure(bytes); }
+    /// Uploads as fast as `window` allows for 20 seconds, over a link with unlimited buffers. Returns the part of the
+    /// bandwidth that was used in the second half, and the longest time for which a frame then waited in the buffers.
+    fn upload(size: u32, bytes_per_second: u32, round_trips: [Duration; 2]) -> (f64, Duration) {
+        let [first_round_trip, round_trip] = round_trips;
+        let (start, half) = (Instant::now(), Duration::from_secs(10));
+        let mut window = RecvWindow::new(start, size);
+        window.on_round_trip(first_round_trip);
+        // These are the lengths of DATA frames, or 0 for an acknowledgement, with the time of the server's frame that they answer.
+        let mut link = VecDeque::from([(start, size)]);
+        let (mut now, mut received, mut wait_max) = (start, 0.0, Duration::ZERO);
+        while now < start + 2 * half {
+            let (answered_at, credit) = link.pop_front().expect("the upload never stops");
+            let len = credit.min(16 << 10);
+            if len < credit {
+                link.push_front((answered_at, credit - len));
+            }
+            now = now.max(answered_at + round_trip) + Duration::from_secs(1) * len / bytes_per_second;
+            if now > start + half {
+                received += f64::from(len);
+                wait_max = wait_max.max(now - answered_at - round_trip);
+            }
+            assert!(window.take(len));
+            if len == 0 {
+                window.end_measurement(now);
+            }
+            if let Some(increment) = window.refill() {
+                if len > 0 && window.begin_measurement(now, len) {
+                    link.push_back((now, 0));
                 }
-                assert!(window.available <= WINDOW_MAX.into());
+                link.push_back((now, increment));
             }
         }
+        (received / half.as_secs_f64() / f64::from(bytes_per_second), wait_max)
+    }
+
+    #[test]
+    fn receive_window_fills_any_link_but_not_its_buffers() {
+        for size in [WINDOW_DEFAULT, 1 << 20] {
+            for bytes_per_second in [500_000, 5_000_000, 50_000_000] {
+                for round_trips in [[1, 1], [50, 50], [200, 200], [1, 150]] {
+                    let (used, wait) = upload(size, bytes_per_second, round_trips.map(Duration::from_millis));
+                    assert!(
+                        used > 0.9 && wait < Duration::from_millis(600),
+                        "{used} and {wait:?} for {size}, {bytes_per_second} and {round_trips:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn occasional_requests_do_not_open_the_window_far() {
+        let mut now = Instant::now();
+        let mut window = RecvWindow::new(now, WINDOW_DEFAULT);
+        for _ in 0..10_000 {
+            now += Duration::from_millis(100);
+            assert!(window.take(16 << 10));
+            if window.refill().is_some() && window.begin_measurement(now, 16 << 10) {
+                window.end_measurement(now);
+            }
+        }
+        assert_eq!(window.size, 128 << 10);
+        assert!(!window.take(window.size + 1));
     }
 }

@@ -5,7 +5,8 @@
 //! nothing about gRPC, which [`crate::grpc`] implements on top of it.
 //!
 //! The implementation covers what a server needs for gRPC clients, graceful and immediate shutdown, and
-//! keep-alive. Every resource that a peer can consume is bounded (see [`abuse`]). Server push and upgrade
+//! keep-alive. The memory and the work that a peer causes are counted or bounded (see [`abuse`]).
+//! Server push and upgrade
 //! from HTTP/1.1 are not supported, and priorities are parsed but ignored.
 //!
 //! [`frame`] and [`settings`] define the wire format, [`stream`] tracks stream states, [`flow`] tracks
@@ -17,7 +18,7 @@
 //!
 //! 1. Call [`Connection::poll_event`] until it returns `None`. It consumes complete frames and leaves a
 //!    trailing incomplete frame in the input, so the read buffer must hold at least [`INPUT_LEN_MIN`] bytes.
-//! 2. Write responses. This is allowed at any time.
+//! 2. Write responses. This is allowed at any time. Then call [`Connection::poll_writable`] until it returns `None`.
 //! 3. Send [`Connection::output`] to the socket, and pass the number of bytes written to
 //!    [`Connection::consume_output`].
 //! 4. Call [`Connection::handle_timeout`] if [`Connection::next_timeout`] has passed.
@@ -28,14 +29,16 @@ pub mod connection;
 pub mod error;
 pub mod flow;
 pub mod frame;
+mod output;
 mod request;
 mod send;
 pub mod settings;
 pub mod stream;
 
 pub(crate) use connection::BYTES_PER_UNIT;
-pub use connection::{Config, Connection, CreditRequest, CreditUse, Event, THROTTLED_WINDOW_BYTES};
+pub use connection::{Config, Connection, Event};
 pub use error::{ConnectionError, Reason};
+pub use send::TURN_BYTES;
 pub use stream::StreamKey;
 
 /// Minimum size of the read buffer, in bytes. It equals the largest frame that must be buffered in full.

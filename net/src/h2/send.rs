@@ -1,98 +1,35 @@
-//! The send side of a connection: one contiguous output buffer, and per-stream queues for data that is
-//! blocked by flow control.
+//! Decides which stream of a connection sends next.
 //!
-//! Data that the windows allow is written directly to the output. The remainder is queued on its stream and
-//! sent later, one frame per stream in round-robin order.
+//! The connection has one queue. A stream is in it while its own window is open and it has unsent bytes, or its
+//! call has asked to produce some. The *room* of the connection is what both its window and its output buffer can
+//! take. The stream at the front has a *turn* of an equal part of that room, and of at least [`TURN_BYTES`]. It
+//! sends its unsent bytes first, lets its call fill the rest, and then goes to the back. grpc-go shares a
+//! connection in the same way.
 //!
-//! A caller with a large response avoids queueing altogether. It registers with [`Sender::want_writable`],
-//! and [`Sender::poll_writable`] later tells it how many bytes the windows and the output can take.
+//! Outside a turn, data is sent at once only if that leaves room for a turn of every stream in the queue. On a
+//! saturated link, every response therefore joins the queue, however small it is.
 //!
-//! Consecutive writes to a stream share a DATA frame, so a caller may produce a response in pieces of any size.
-//! Every frame costs the client work and memory, and clients limit the number of small ones that they buffer.
-//! Nothing is delayed to fill a frame: a frame stops growing when the output is handed to the socket.
+//! There is one exception. An *urgent* stream, which renews leases, joins the queue near the front. Urgent streams
+//! get at most every second turn in that way.
 
+use std::collections::VecDeque;
+
+use super::error::{ConnectionError, Reason};
 use super::flow::SendWindow;
-use super::frame::{self, HEAD_LEN, PAYLOAD_LEN_MAX, flag, kind};
+use super::frame::{self, PAYLOAD_LEN_MAX, flag, kind};
+use super::output::{OUTPUT_HIGH_BYTES, OUTPUT_RETAINED_BYTES_MAX, Output};
 use super::settings::{PeerSettings, WINDOW_DEFAULT};
 use super::stream::{StreamKey, Streams};
 use crate::hpack::{Encoder, encode::Field};
-use std::collections::VecDeque;
 
-/// Serialized frames that are waiting to be written to the socket.
-#[derive(Debug, Default)]
-pub(super) struct Output {
-    /// The frames. The first `sent` bytes have already been written.
-    pub(super) buf: Vec<u8>,
-    sent: usize,
-    /// The last DATA frame, if it may still grow.
-    open_frame: Option<OpenFrame>,
-}
+/// The bytes that a stream may send in one turn while its connection is saturated.
+pub const TURN_BYTES: usize = PAYLOAD_LEN_MAX;
 
-/// A DATA frame that the next write to its stream extends, unless another frame has followed it.
-#[derive(Clone, Copy, Debug)]
-struct OpenFrame {
-    stream: u32,
-    /// The offset of the frame's header in the buffer.
-    start: usize,
-    /// The offset after the frame's payload.
-    end: usize,
-}
+/// Beyond this position, an urgent stream joins the queue at the back, because an insertion would move too many entries.
+const URGENT_POSITION_MAX: usize = 1024;
 
-impl Output {
-    /// Returns the bytes to write. They never change afterwards, because TLS may encrypt them long before it
-    /// reports them as written.
-    pub(super) fn pending(&mut self) -> &[u8] {
-        self.open_frame = None;
-        &self.buf[self.sent..]
-    }
-
-    /// Makes the buffer end with a DATA frame of `stream` to which payload can be appended, and returns the
-    /// offset of its header. The header of a new frame is a placeholder.
-    fn begin_data(&mut self, stream: u32) -> usize {
-        let len = self.buf.len();
-        match self.open_frame {
-            Some(open) if open.stream == stream && open.end == len => open.start,
-            _ => {
-                self.buf.extend_from_slice(&[0; HEAD_LEN]);
-                len
-            }
-        }
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.buf.len() - self.sent
-    }
-
-    /// Returns whether the buffer is larger than an idle connection may keep.
-    pub(super) fn is_oversized(&self) -> bool {
-        self.buf.capacity() > OUTPUT_IDLE_BYTES_MAX
-    }
-
-    /// Frees the buffer if it is empty and oversized.
-    pub(super) fn release_if_empty(&mut self) {
-        if self.buf.is_empty() && self.is_oversized() {
-            self.buf = Vec::new();
-        }
-    }
-
-    pub(super) fn consume(&mut self, bytes: usize) {
-        assert!(
-            bytes <= self.len(),
-            "cannot consume {bytes} bytes: only {} bytes of output are pending",
-            self.len()
-        );
-        self.sent += bytes;
-        self.open_frame = None;
-        if self.sent == self.buf.len() {
-            self.buf.clear();
-            self.buf.shrink_to(OUTPUT_RETAINED_BYTES_MAX);
-            self.sent = 0;
-        } else if self.sent >= OUTPUT_HIGH_BYTES {
-            self.buf.drain(..self.sent);
-            self.sent = 0;
-        }
-    }
-}
+/// The number of closed streams that the queue may hold in addition to one for each open stream.
+const CLOSED_ENTRIES_MAX: usize = 64;
 
 /// Writes HEADERS and DATA frames, subject to flow control.
 #[derive(Debug)]
@@ -102,20 +39,36 @@ pub(super) struct Sender {
     pub(super) peer: PeerSettings,
     /// The connection-level send window.
     pub(super) window: SendWindow,
-    /// Round-robin queue of streams that have queued data and an open stream window.
-    ready: VecDeque<StreamKey>,
-    /// Round-robin queue of streams to be reported by [`Self::poll_writable`].
-    writable: VecDeque<StreamKey>,
+    /// The streams in the order of their turns. Some of them may have closed.
+    queue: VecDeque<StreamKey>,
+    /// The turn of the stream at the front of the queue, if it has begun.
+    turn: Option<Turn>,
+    /// The first position in the queue that an urgent stream may take.
+    urgent_position: usize,
+    /// A change of the peer's initial window that some streams still lack. No data is sent in the meantime.
+    window_change: Option<WindowChange>,
     /// Total bytes queued on all streams.
     pub(super) queued_bytes: usize,
     /// Total capacity of the queues that is not in use, in bytes.
     pub(super) spare_bytes: usize,
+    /// Total bytes of data that all streams have sent.
+    sent_bytes: u64,
     /// Whether HEADERS or DATA were sent since the PING handler last cleared this flag.
     pub(super) sent_response: bool,
-    /// Responses completed but not yet added to the abuse counters.
-    pub(super) finished: u32,
-    /// Frames of responses sent but not yet added to the abuse counters. A frame counts again each time it grows.
-    pub(super) frames: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Turn {
+    bytes_left: usize,
+    /// Whether the call has just been asked to fill the turn.
+    is_offered: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct WindowChange {
+    bytes: i64,
+    /// The first slot whose stream has the previous window.
+    next_slot: usize,
 }
 
 impl Sender {
@@ -125,36 +78,21 @@ impl Sender {
             encoder: Encoder::new(),
             peer: PeerSettings::default(),
             window: SendWindow::new(WINDOW_DEFAULT),
-            ready: VecDeque::new(),
-            writable: VecDeque::new(),
+            queue: VecDeque::new(),
+            turn: None,
+            urgent_position: 0,
+            window_change: None,
             queued_bytes: 0,
             spare_bytes: 0,
+            sent_bytes: 0,
             sent_response: false,
-            finished: 0,
-            frames: 0,
         }
     }
 
-    /// Writes a header block as a HEADERS frame, followed by CONTINUATION frames if necessary.
+    /// Writes a header block. Flow control does not apply to it.
     pub(super) fn headers(&mut self, id: u32, fields: &[Field<'_>], end_stream: bool) {
-        let start = self.out.buf.len();
-        self.out.buf.extend_from_slice(&[0; HEAD_LEN]);
-        self.encoder.encode(fields, &mut self.out.buf);
-        let len = self.out.buf.len() - start - HEAD_LEN;
-        let end = if end_stream { flag::END_STREAM } else { 0 };
+        self.out.put_headers(id, end_stream, |buf| self.encoder.encode(fields, buf));
         self.sent_response = true;
-        if len <= PAYLOAD_LEN_MAX {
-            self.write_head(start, len, kind::HEADERS, end | flag::END_HEADERS, id);
-            return;
-        }
-        let frames = split_into_frames(&mut self.out.buf, start);
-        for n in 0..frames {
-            let at = start + n * (HEAD_LEN + PAYLOAD_LEN_MAX);
-            let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
-            let kind = if n == 0 { kind::HEADERS } else { kind::CONTINUATION };
-            let flags = if n == 0 { end } else { 0 } | if n + 1 == frames { flag::END_HEADERS } else { 0 };
-            self.write_head(at, part, kind, flags, id);
-        }
     }
 
     /// Sends the bytes that `fill` appends, and queues the part that cannot be sent yet.
@@ -188,10 +126,26 @@ impl Sender {
             self.out.buf.truncate(previous_end);
             return;
         }
-        self.window.take(send_len);
-        streams.expect_mut(key).send_window.take(send_len);
+        self.out.end_data(start, key.id);
+        self.on_sent(streams, key, send_len);
+    }
+
+    /// Takes `len` bytes from the windows, and from the stream's turn if it has one.
+    #[inline]
+    fn on_sent(&mut self, streams: &mut Streams, key: StreamKey, len: usize) {
+        let stream = streams.expect_mut(key);
+        stream.send_window.take(len);
+        stream.sent_bytes += len as u64;
+        self.window.take(len);
+        self.sent_bytes += len as u64;
         self.sent_response = true;
-        self.end_data(start, key.id);
+        if let Some(turn) = self.turn.as_mut().filter(|_| self.queue.front() == Some(&key)) {
+            turn.bytes_left = turn.bytes_left.saturating_sub(len);
+        }
+    }
+
+    fn room(&self) -> usize {
+        if self.window_change.is_some() { 0 } else { self.window.available().min(self.out.room()) }
     }
 
     /// Returns how many bytes the stream can send without queueing.
@@ -199,12 +153,12 @@ impl Sender {
         if streams.cancelled.contains(key.id) {
             return 0;
         }
-        match streams.get_mut(key) {
-            Some(stream) if stream.queued() == 0 && self.out.len() < OUTPUT_HIGH_BYTES => {
-                self.window.available().min(stream.send_window.available())
-            }
-            _ => 0,
-        }
+        let Some(stream) = streams.get_mut(key).filter(|stream| stream.queued() == 0) else { return 0 };
+        let others = self.queue.len() - usize::from(stream.scheduled);
+        let spare = self.room().saturating_sub(others * TURN_BYTES);
+        let turn = self.turn.filter(|_| self.queue.front() == Some(&key));
+        let in_turn = turn.map_or(0, |turn| turn.bytes_left.min(self.room()));
+        spare.max(in_turn).min(stream.send_window.available())
     }
 
     /// Ends the response after any queued data. With empty `trailers`, an empty DATA frame carries
@@ -222,7 +176,6 @@ impl Sender {
             [] => self.out.buf.extend_from_slice(&frame::head(0, kind::DATA, flag::END_STREAM, key.id)),
             trailers => self.headers(key.id, trailers, true),
         }
-        self.finished += 1;
         streams.end_local(key);
     }
 
@@ -231,169 +184,158 @@ impl Sender {
         let stream = streams.expect_mut(key);
         self.queued_bytes -= stream.queued();
         self.spare_bytes -= stream.spare_queue_bytes();
-    }
-
-    /// Moves queued data to the output until the windows close or the output reaches [`OUTPUT_HIGH_BYTES`].
-    pub(super) fn send_queued(&mut self, streams: &mut Streams) {
-        while self.out.len() < OUTPUT_HIGH_BYTES && self.window.available() > 0 {
-            let Some(key) = self.ready.pop_front() else { return };
-            if streams.cancelled.contains(key.id) {
-                continue;
-            }
-            let Some(stream) = streams.get_mut(key) else { continue };
-            stream.scheduled = false;
-            self.spare_bytes -= stream.spare_queue_bytes();
-            let capacity = self.window.available().min(stream.send_window.available());
-            let sendable = stream.queued().min(capacity);
-            if sendable > 0 {
-                let start = self.out.begin_data(key.id);
-                let len = sendable.min(start + HEAD_LEN + PAYLOAD_LEN_MAX - self.out.buf.len());
-                let part = stream.queue_sent..stream.queue_sent + len;
-                self.out.buf.extend_from_slice(&stream.queue[part]);
-                stream.queue_sent += len;
-                stream.send_window.take(len);
-                self.window.take(len);
-                self.queued_bytes -= len;
-                self.sent_response = true;
-                self.end_data(start, key.id);
-            }
-            // Compact the queue only when at least half of it has been sent, so that the cost of moving the
-            // remainder is amortized.
-            if stream.queue_sent >= OUTPUT_HIGH_BYTES.max(stream.queued()) {
-                stream.queue.drain(..stream.queue_sent);
-                stream.queue_sent = 0;
-            }
-            if stream.queued() > 0 {
-                self.spare_bytes += stream.spare_queue_bytes();
-                self.schedule(streams, key);
-            } else {
-                self.on_queue_drained(streams, key);
-            }
+        // Closed streams leave the queue at its front, which does not move while the connection has no room.
+        if self.queue.len() > 2 * streams.count() + CLOSED_ENTRIES_MAX {
+            self.queue.retain(|key| streams.get_mut(*key).is_some());
+            self.turn = None;
         }
     }
 
-    /// Handles a stream whose queue has become empty: sends its deferred trailers, or marks it as writable.
-    fn on_queue_drained(&mut self, streams: &mut Streams, key: StreamKey) {
-        let stream = streams.expect_mut(key);
-        stream.clear_queue();
-        match stream.trailers.take() {
-            Some(trailers) => {
-                let fields: Vec<Field<'_>> =
-                    trailers.iter().map(|(name, value)| (*name, &value[..])).collect();
-                self.finish(streams, key, &fields);
-            }
-            None => self.mark_writable(streams, key),
-        }
-    }
-
-    /// Adds the stream to `ready` if it has queued data and an open window.
+    /// Adds the stream to the queue if it can send and is not in the queue yet.
     pub(super) fn schedule(&mut self, streams: &mut Streams, key: StreamKey) {
-        let stream = streams.expect_mut(key);
-        if stream.queued() > 0 && stream.send_window.available() > 0 && !stream.scheduled {
-            stream.scheduled = true;
-            self.ready.push_back(key);
+        let is_cancelled = streams.cancelled.contains(key.id);
+        let Some(stream) = streams.get_mut(key) else { return };
+        if stream.scheduled || !stream.can_send() || is_cancelled {
+            return;
+        }
+        stream.scheduled = true;
+        if stream.is_urgent && self.urgent_position <= URGENT_POSITION_MAX {
+            let position = self.urgent_position.max(1).min(self.queue.len());
+            self.queue.insert(position, key);
+            self.urgent_position = position + 2;
+        } else {
+            self.queue.push_back(key);
         }
     }
 
-    /// Registers the stream to be reported by [`Self::poll_writable`].
-    pub(super) fn want_writable(&mut self, streams: &mut Streams, key: StreamKey) {
-        streams.expect_mut(key).wants_writable = true;
-        self.mark_writable(streams, key);
+    /// Returns the number of streams that wait for a turn. It may include some that have closed.
+    pub(super) fn waiting_count(&self) -> usize {
+        self.queue.len()
     }
 
-    /// Reschedules a stream after its send window has changed.
-    pub(super) fn on_window(&mut self, streams: &mut Streams, key: StreamKey) {
-        self.schedule(streams, key);
-        self.mark_writable(streams, key);
-    }
-
-    fn mark_writable(&mut self, streams: &mut Streams, key: StreamKey) {
-        let stream = streams.expect_mut(key);
-        if stream.wants_writable
-            && !stream.in_writable_queue
-            && stream.queued() == 0
-            && stream.send_window.available() > 0
-        {
-            stream.in_writable_queue = true;
-            self.writable.push_back(key);
-        }
-    }
-
-    /// Returns the next writable stream and the number of bytes that it should write. A stream is reported
-    /// once for each call to [`Self::want_writable`].
-    ///
-    /// Bytes that have been sent count against the output's limit until they leave the buffer. Refilling behind them
-    /// would double the memory that a slow reader takes, and its unsent bytes would have to be moved to the front.
-    pub(super) fn poll_writable(&mut self, streams: &mut Streams) -> Option<(StreamKey, usize)> {
+    /// Sends unsent bytes until a call must fill a turn. Returns the stream of that call and the bytes that it may
+    /// produce, or `None` if the queue is empty or the connection has no room.
+    pub(super) fn next_writable(&mut self, streams: &mut Streams) -> Option<(StreamKey, usize)> {
         loop {
-            let capacity = self.window.available().min(OUTPUT_HIGH_BYTES.saturating_sub(self.out.buf.len()));
-            if capacity == 0 {
+            let key = *self.queue.front()?;
+            let room = self.room();
+            if room == 0 {
+                // The turn continues later. Otherwise one stream could get the last few bytes of the room every time.
+                if let Some(turn) = &mut self.turn {
+                    turn.is_offered = false;
+                }
                 return None;
             }
-            let key = self.writable.pop_front()?;
-            if streams.cancelled.contains(key.id) {
+            let bytes_left = TURN_BYTES.max(room / self.queue.len());
+            let turn = *self.turn.get_or_insert(Turn { bytes_left, is_offered: false });
+            let is_over = turn.bytes_left == 0 || turn.is_offered || streams.cancelled.contains(key.id);
+            let Some(stream) = streams.get_mut(key).filter(|stream| stream.can_send() && !is_over) else {
+                self.end_turn(streams, key);
                 continue;
-            }
-            let Some(stream) = streams.get_mut(key) else { continue };
-            stream.in_writable_queue = false;
-            let capacity = capacity.min(stream.send_window.available());
-            if stream.wants_writable && stream.queued() == 0 && capacity > 0 {
-                stream.wants_writable = false;
+            };
+            let capacity = turn.bytes_left.min(room).min(stream.send_window.available());
+            if stream.queued() == 0 {
                 return Some((key, capacity));
             }
+            self.send_queued(streams, key, capacity);
         }
     }
 
-    /// Turns everything after the header at `start`, which is from [`Output::begin_data`], into DATA frames.
-    fn end_data(&mut self, start: usize, id: u32) {
-        let end = self.out.buf.len();
-        let len = end - start - HEAD_LEN;
-        self.out.open_frame = (len <= OPEN_FRAME_LEN_MAX).then_some(OpenFrame { stream: id, start, end });
-        if len <= PAYLOAD_LEN_MAX {
-            return self.write_head(start, len, kind::DATA, 0, id);
-        }
-        for n in 0..split_into_frames(&mut self.out.buf, start) {
-            let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
-            self.write_head(start + n * (HEAD_LEN + PAYLOAD_LEN_MAX), part, kind::DATA, 0, id);
+    /// Works like [`Self::next_writable`], and gives that turn to the call. The next call of either method ends it.
+    pub(super) fn poll_writable(&mut self, streams: &mut Streams) -> Option<(StreamKey, usize)> {
+        let (key, capacity) = self.next_writable(streams)?;
+        streams.expect_mut(key).wants_writable = false;
+        self.turn.as_mut().expect("the first stream has a turn").is_offered = true;
+        Some((key, capacity))
+    }
+
+    /// Moves the first stream to the back of the queue, or removes it if it cannot send.
+    fn end_turn(&mut self, streams: &mut Streams, key: StreamKey) {
+        assert_eq!(self.queue.pop_front(), Some(key), "a stream that was not first has had a turn");
+        self.turn = None;
+        self.urgent_position = self.urgent_position.saturating_sub(1);
+        if let Some(stream) = streams.get_mut(key) {
+            stream.scheduled = false;
+            self.schedule(streams, key);
         }
     }
 
-    fn write_head(&mut self, at: usize, len: usize, kind: u8, flags: u8, id: u32) {
-        self.out.buf[at..at + HEAD_LEN].copy_from_slice(&frame::head(len, kind, flags, id));
-        self.frames = self.frames.saturating_add(1);
+    /// Sends at most `capacity` of a stream's unsent bytes, and its trailers after the last of them.
+    fn send_queued(&mut self, streams: &mut Streams, key: StreamKey, capacity: usize) {
+        let stream = streams.expect_mut(key);
+        let len = stream.queued().min(capacity);
+        let start = self.out.begin_data(key.id);
+        self.out.buf.extend_from_slice(&stream.queue[stream.queue_sent..][..len]);
+        self.out.end_data(start, key.id);
+        self.spare_bytes -= stream.spare_queue_bytes();
+        self.queued_bytes -= len;
+        stream.queue_sent += len;
+        let mut trailers = None;
+        if stream.queued() == 0 {
+            stream.clear_queue();
+            trailers = stream.trailers.take();
+        } else if stream.queue_sent >= OUTPUT_HIGH_BYTES.max(stream.queued()) {
+            // At least half of the bytes have been sent, so the cost of moving the remainder is amortized.
+            stream.queue.drain(..stream.queue_sent);
+            stream.queue_sent = 0;
+        }
+        self.spare_bytes += stream.spare_queue_bytes();
+        self.on_sent(streams, key, len);
+        if let Some(trailers) = trailers {
+            let fields: Vec<Field<'_>> = trailers.iter().map(|(name, value)| (*name, &value[..])).collect();
+            self.finish(streams, key, &fields);
+        }
+    }
+
+    /// See [`Connection::blocked_position`](super::Connection::blocked_position).
+    pub(super) fn blocked_position(&self, streams: &mut Streams, key: StreamKey) -> Option<u64> {
+        let stream = streams.get_mut(key)?;
+        if stream.send_window.available() == 0 {
+            Some(stream.sent_bytes)
+        } else if self.window.available() == 0 {
+            Some(self.sent_bytes)
+        } else {
+            (self.out.room() == 0).then_some(self.out.total_sent)
+        }
+    }
+
+    /// Begins to change the window of every stream by `bytes`, after a change of SETTINGS_INITIAL_WINDOW_SIZE (§6.9.2).
+    pub(super) fn begin_window_change(&mut self, bytes: i64) {
+        let previous = self.window_change.replace(WindowChange { bytes, next_slot: 0 });
+        assert!(previous.is_none(), "a frame was handled in the middle of {previous:?}");
+    }
+
+    /// Continues such a change until it is complete or no work is left. Each stream takes one unit.
+    #[inline]
+    pub(super) fn change_windows(
+        &mut self,
+        streams: &mut Streams,
+        work_left: &mut i64,
+    ) -> Result<(), ConnectionError> {
+        let Some(WindowChange { bytes, next_slot }) = self.window_change else { return Ok(()) };
+        self.window_change = None;
+        for slot in next_slot..streams.slot_count() {
+            if *work_left <= 0 {
+                self.window_change = Some(WindowChange { bytes, next_slot: slot });
+                return Ok(());
+            }
+            *work_left -= 1;
+            let Some(key) = streams.key_in(slot) else { continue };
+            if !streams.expect_mut(key).send_window.adjust(bytes) {
+                return Err(ConnectionError {
+                    reason: Reason::FlowControlError,
+                    text: "stream window overflow",
+                });
+            }
+            self.schedule(streams, key);
+        }
+        Ok(())
     }
 }
-
-/// Splits the payload after the header at `start` into frames of [`PAYLOAD_LEN_MAX`] bytes, by inserting
-/// space for a header before each additional frame. Returns the number of frames.
-fn split_into_frames(buf: &mut Vec<u8>, start: usize) -> usize {
-    let payload = start + HEAD_LEN;
-    let len = buf.len() - payload;
-    let frames = len.div_ceil(PAYLOAD_LEN_MAX);
-    buf.resize(buf.len() + (frames - 1) * HEAD_LEN, 0);
-    for n in (1..frames).rev() {
-        let from = payload + n * PAYLOAD_LEN_MAX;
-        let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
-        buf.copy_within(from..from + part, from + n * HEAD_LEN);
-    }
-    frames
-}
-
-/// Payload length up to which a DATA frame is extended. Bytes that overflow a frame must be moved to make room for
-/// the next header, and with this limit a write of up to half a frame never overflows.
-const OPEN_FRAME_LEN_MAX: usize = PAYLOAD_LEN_MAX / 2;
-
-/// High-water mark of the output. At or above it, new data is queued on its stream and no stream is reported
-/// as writable.
-const OUTPUT_HIGH_BYTES: usize = 256 << 10;
-/// Capacity that the output buffer retains when it is empty.
-const OUTPUT_RETAINED_BYTES_MAX: usize = 2 * OUTPUT_HIGH_BYTES;
-
-/// Maximum capacity that the output buffer keeps when the connection has been idle for a moment.
-const OUTPUT_IDLE_BYTES_MAX: usize = 2 << 10;
 
 #[cfg(test)]
 mod tests {
+    use super::super::output::OPEN_FRAME_LEN_MAX;
     use super::*;
     use std::time::Instant;
 
@@ -410,8 +352,13 @@ mod tests {
         found
     }
 
+    fn want_writable(sender: &mut Sender, streams: &mut Streams, key: StreamKey) {
+        streams.expect_mut(key).wants_writable = true;
+        sender.schedule(streams, key);
+    }
+
     fn set_up(window: u32, streams: u32) -> (Sender, Streams, Vec<StreamKey>) {
-        let mut table = Streams::new(Instant::now(), WINDOW_DEFAULT);
+        let mut table = Streams::new(Instant::now());
         let keys = (0..streams).map(|n| table.open(2 * n + 1, window, true, None)).collect();
         (Sender::new(), table, keys)
     }
@@ -439,8 +386,8 @@ mod tests {
         assert_eq!(sender.queued_bytes, 15);
         for expected in [vec![(0, 1, 10)], vec![(0, 1, 5), (1, 1, 15)]] {
             assert!(streams.expect_mut(keys[0]).send_window.adjust(10));
-            sender.on_window(&mut streams, keys[0]);
-            sender.send_queued(&mut streams);
+            sender.schedule(&mut streams, keys[0]);
+            assert_eq!(sender.poll_writable(&mut streams), None);
             assert_eq!(frames(&mut sender), expected);
         }
         assert_eq!((streams.count(), sender.queued_bytes), (0, 0));
@@ -454,11 +401,11 @@ mod tests {
             sender.data(&mut streams, *key, |buf| buf.extend_from_slice(&[1; 30_000]));
         }
         assert!(sender.window.adjust(40_000));
-        sender.send_queued(&mut streams);
+        assert_eq!(sender.poll_writable(&mut streams), None);
         assert_eq!(frames(&mut sender), [(0, 1, 16_384), (0, 3, 16_384), (0, 5, 7_232)]);
         assert!(sender.window.adjust(1 << 20));
-        sender.send_queued(&mut streams);
-        assert_eq!(frames(&mut sender), [(0, 1, 13_616), (0, 3, 13_616), (0, 5, 16_384), (0, 5, 6_384)]);
+        assert_eq!(sender.poll_writable(&mut streams), None);
+        assert_eq!(frames(&mut sender), [(0, 5, 9_152), (0, 1, 13_616), (0, 3, 13_616), (0, 5, 13_616)]);
     }
 
     #[test]
@@ -477,8 +424,8 @@ mod tests {
                 }
                 while sender.queued_bytes > 0 {
                     assert!(streams.expect_mut(keys[0]).send_window.adjust(100));
-                    sender.on_window(&mut streams, keys[0]);
-                    sender.send_queued(&mut streams);
+                    sender.schedule(&mut streams, keys[0]);
+                    assert_eq!(sender.poll_writable(&mut streams), None);
                 }
                 let (mut input, mut sent, mut count) = (sender.out.pending(), Vec::new(), 0);
                 while let Some(frame) = frame::Frame::take(&mut input).unwrap() {
@@ -505,22 +452,77 @@ mod tests {
     }
 
     #[test]
-    fn writable_streams_are_reported_in_order_with_the_available_window() {
-        let (mut sender, mut streams, keys) = set_up(50_000, 2);
-        for key in &keys {
-            sender.want_writable(&mut streams, *key);
+    fn calls_get_equal_parts_however_the_window_opens() {
+        for step in [5, TURN_BYTES + 5, 3 * TURN_BYTES - 1] {
+            let (mut sender, mut streams, keys) = set_up(1 << 30, 3);
+            sender.window = SendWindow::new(0);
+            keys.iter().for_each(|key| want_writable(&mut sender, &mut streams, *key));
+            while sender.sent_bytes < 1 << 20 {
+                assert!(sender.window.adjust(step as i64));
+                while let Some((key, capacity)) = sender.poll_writable(&mut streams) {
+                    sender.data(&mut streams, key, |buf| buf.resize(buf.len() + capacity, 0));
+                    want_writable(&mut sender, &mut streams, key);
+                }
+                frames(&mut sender);
+            }
+            for key in keys {
+                let sent_bytes = streams.expect_mut(key).sent_bytes;
+                assert!(
+                    sent_bytes.abs_diff(sender.sent_bytes / 3) <= TURN_BYTES as u64,
+                    "{sent_bytes} for {step}"
+                );
+            }
         }
-        let (first, budget) = sender.poll_writable(&mut streams).unwrap();
-        assert_eq!((first, budget), (keys[0], 50_000));
-        sender.data(&mut streams, first, |buf| buf.extend_from_slice(&[0; 50_000]));
-        sender.want_writable(&mut streams, first);
-        let (second, budget) = sender.poll_writable(&mut streams).unwrap();
-        assert_eq!((second, budget), (keys[1], 15_535));
-        sender.data(&mut streams, second, |buf| buf.extend_from_slice(&[0; 20_000]));
+    }
+
+    #[test]
+    fn small_response_overtakes_only_if_it_leaves_room_for_the_queue() {
+        for (window, expected) in [(TURN_BYTES, vec![]), (TURN_BYTES + 10, vec![(0, 3, 10)])] {
+            let (mut sender, mut streams, keys) = set_up(1 << 20, 2);
+            sender.window = SendWindow::new(window as u32);
+            want_writable(&mut sender, &mut streams, keys[0]);
+            sender.data(&mut streams, keys[1], |buf| buf.extend_from_slice(&[0; 10]));
+            assert_eq!(frames(&mut sender), expected);
+        }
+    }
+
+    #[test]
+    fn urgent_streams_get_every_second_turn() {
+        let (mut sender, mut streams, keys) = set_up(1 << 20, 7);
+        sender.window = SendWindow::new(0);
+        for key in keys {
+            streams.expect_mut(key).is_urgent = key.id > 10;
+            sender.data(&mut streams, key, |buf| buf.push(0));
+        }
+        assert!(sender.window.adjust(100));
         assert_eq!(sender.poll_writable(&mut streams), None);
-        assert!(sender.window.adjust(100_000) && streams.expect_mut(first).send_window.adjust(7));
-        sender.on_window(&mut streams, first);
-        assert_eq!(sender.poll_writable(&mut streams), Some((first, 7)));
+        let order: Vec<u32> = frames(&mut sender).iter().map(|(_, id, _)| *id).collect();
+        assert_eq!(order, [1, 11, 3, 13, 5, 7, 9]);
+    }
+
+    #[test]
+    fn closed_streams_do_not_pile_up_in_the_queue_of_a_blocked_connection() {
+        let (mut sender, mut streams, _) = set_up(0, 0);
+        sender.window = SendWindow::new(0);
+        for n in 0..1000 {
+            let key = streams.open(2 * n + 1, 100, true, None);
+            sender.data(&mut streams, key, |buf| buf.push(0));
+            sender.discard(&mut streams, key);
+            streams.close(key);
+            assert!(sender.waiting_count() <= CLOSED_ENTRIES_MAX + 2);
+        }
+    }
+
+    #[test]
+    fn change_of_the_initial_window_runs_in_slices_and_holds_back_data() {
+        let (mut sender, mut streams, keys) = set_up(0, 25);
+        keys.iter().for_each(|key| sender.data(&mut streams, *key, |buf| buf.extend_from_slice(&[0; 9])));
+        sender.begin_window_change(1);
+        for expected in [0, 0, 25] {
+            sender.change_windows(&mut streams, &mut 10).unwrap();
+            assert_eq!(sender.poll_writable(&mut streams), None);
+            assert_eq!(sender.sent_bytes, expected);
+        }
     }
 
     #[test]
@@ -530,7 +532,7 @@ mod tests {
             assert!(sender.window.adjust(1 << 30));
             let mut received = 0;
             while received < 8 * OUTPUT_HIGH_BYTES {
-                sender.want_writable(&mut streams, keys[0]);
+                want_writable(&mut sender, &mut streams, keys[0]);
                 if let Some((key, capacity)) = sender.poll_writable(&mut streams) {
                     sender.data(&mut streams, key, |buf| buf.resize(buf.len() + capacity, 0));
                 }

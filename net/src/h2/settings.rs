@@ -1,6 +1,6 @@
 //! SETTINGS frames (RFC 9113 §6.5): the values that Kontiki advertises, and the peer's values that affect it.
 //!
-//! After its first frame, the server changes only the initial window size, in order to slow a client down.
+//! After its first frame, the server only raises the initial window size, once (see [`flow`](super::flow)).
 
 use super::error::{ConnectionError, Reason};
 use super::frame::{self, NET_HTTP_PAYLOAD_LEN_MAX, PAYLOAD_LEN_MAX, kind};
@@ -81,8 +81,8 @@ pub fn put_grpc_go(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
 pub const NET_HTTP_WINDOW: u32 = 1 << 20;
 
 /// Appends the SETTINGS frame and the initial WINDOW_UPDATE that Go's `net/http` sends. On TLS ports, etcd
-/// serves gRPC through `net/http`. `connection_window` is normally [`NET_HTTP_WINDOW`].
-pub fn put_net_http(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>, connection_window: u32) {
+/// serves gRPC through `net/http`.
+pub fn put_net_http(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
     let pairs = [
         (id::MAX_FRAME_SIZE, NET_HTTP_PAYLOAD_LEN_MAX as u32),
         (id::MAX_CONCURRENT_STREAMS, max_concurrent_streams.unwrap_or(u32::MAX)),
@@ -94,9 +94,7 @@ pub fn put_net_http(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>, conn
     let payload: Vec<u8> =
         pairs.iter().flat_map(|(id, value)| [&id.to_be_bytes()[..], &value.to_be_bytes()].concat()).collect();
     frame::put(out, kind::SETTINGS, 0, 0, &payload);
-    if connection_window > WINDOW_DEFAULT {
-        frame::put_window_update(out, 0, connection_window - WINDOW_DEFAULT);
-    }
+    frame::put_window_update(out, 0, NET_HTTP_WINDOW - WINDOW_DEFAULT);
 }
 
 /// Appends a SETTINGS frame that changes the initial window size of the peer's streams to `bytes`.
@@ -139,7 +137,7 @@ mod tests {
     #[test]
     fn net_http_settings_match_etcd() {
         let mut out = Vec::new();
-        put_net_http(&mut out, None, NET_HTTP_WINDOW);
+        put_net_http(&mut out, None);
         let settings =
             b"\x00\x05\x00\x10\x00\x00\x00\x03\xff\xff\xff\xff\x00\x06\x00\x10\x01@\x00\x01\x00\x00\x10\x00\
                          \x00\x04\x00\x10\x00\x00\x00\t\x00\x00\x00\x01";

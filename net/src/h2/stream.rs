@@ -23,10 +23,9 @@
 use super::abuse::{FREE_SLOT_COST_BYTES, WARM_SLOT_COUNT_MAX};
 use super::cancellations::Cancellations;
 use super::error::Reason;
-use super::flow::{RecvWindow, STREAM_WINDOW_MAX, SendWindow};
+use super::flow::SendWindow;
 use super::frame;
-use std::collections::{HashMap, VecDeque};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// A handle to an open stream. It never becomes valid again after the stream has closed.
@@ -67,26 +66,11 @@ pub(super) struct Stream {
     /// The stream identifier, or 0 if the slot is free.
     pub(super) id: u32,
     pub(super) state: State,
-    pub(super) opened_at: Instant,
-    /// Whether the headers of a response have been sent.
-    pub(super) is_answered: bool,
-    pub(super) recv_window: RecvWindow,
+    /// The bytes of the request for which no new credit has been sent.
+    pub(super) uncredited_bytes: u32,
+    /// The bytes of the response that have been sent.
+    pub(super) sent_bytes: u64,
     pub(super) send_window: SendWindow,
-    /// The bytes that the peer has yet to send of the message for which it needs credit, or 0 if there is
-    /// none.
-    pub(super) missing_bytes: u32,
-    /// The bytes of that message that have arrived.
-    pub(super) received_bytes: u32,
-    /// The reservation that the message needs, in bytes.
-    pub(super) wanted_bytes: u32,
-    /// Whether the message is complete, and needs the reservation only to be decompressed.
-    pub(super) is_held: bool,
-    /// The part of [`Streams::reserved_bytes`] that belongs to this stream.
-    pub(super) reserved_bytes: u32,
-    /// The part of [`Streams::unanswered_bytes`] that belongs to this stream.
-    pub(super) unanswered_bytes: u32,
-    /// Whether the stream is in the queue of those that wait for credit.
-    pub(super) in_credit_queue: bool,
     /// Bytes of the request body still expected according to `content-length`.
     pub(super) body_left: Option<u64>,
     /// Response data that could not be sent immediately. The first `queue_sent` bytes have been sent since.
@@ -96,30 +80,22 @@ pub(super) struct Stream {
     pub(super) trailers: Option<OwnedFields>,
     /// Whether to send RST_STREAM even if the request ends while the stream lingers.
     pub(super) reset_at_end: bool,
-    /// Whether the stream is in the sender's `ready` queue.
+    /// Whether the stream is in the sender's queue.
     pub(super) scheduled: bool,
     /// Whether the caller has asked to be notified when the stream is writable.
     pub(super) wants_writable: bool,
-    /// Whether the stream is in the sender's `writable` queue.
-    pub(super) in_writable_queue: bool,
+    /// Whether the stream may overtake others in the sender's queue.
+    pub(super) is_urgent: bool,
 }
 
 impl Stream {
-    fn vacant(now: Instant) -> Stream {
+    fn vacant() -> Stream {
         Stream {
             id: 0,
             state: State::Open,
-            opened_at: now,
-            is_answered: false,
-            recv_window: RecvWindow::new(0, 0),
+            uncredited_bytes: 0,
+            sent_bytes: 0,
             send_window: SendWindow::new(0),
-            missing_bytes: 0,
-            received_bytes: 0,
-            wanted_bytes: 0,
-            is_held: false,
-            reserved_bytes: 0,
-            unanswered_bytes: 0,
-            in_credit_queue: false,
             body_left: None,
             queue: Vec::new(),
             queue_sent: 0,
@@ -127,23 +103,13 @@ impl Stream {
             reset_at_end: false,
             scheduled: false,
             wants_writable: false,
-            in_writable_queue: false,
+            is_urgent: false,
         }
     }
 
-    /// Returns whether the stream needs credit that has not been granted.
-    pub(super) fn needs_credit(&self) -> bool {
-        self.reserved_bytes == 0
-            && match self.state {
-                State::Open => self.missing_bytes > 0 || self.is_held,
-                State::HalfClosedRemote => self.is_held,
-                State::HalfClosedLocal => false,
-            }
-    }
-
-    /// Returns the bytes that the peer has been granted credit for and has not sent yet.
-    fn granted_bytes(&self) -> usize {
-        if self.reserved_bytes > 0 { self.missing_bytes as usize } else { 0 }
+    /// Returns whether the stream has something to send, and a window that is open.
+    pub(super) fn can_send(&self) -> bool {
+        (self.queued() > 0 || self.wants_writable) && self.send_window.available() > 0
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -161,10 +127,6 @@ impl Stream {
         self.queue.shrink_to(QUEUE_RETAINED_BYTES_MAX);
         self.queue_sent = 0;
     }
-
-    fn key(&self, slot: u32) -> StreamKey {
-        StreamKey { slot, id: self.id }
-    }
 }
 
 /// The open and half-closed streams of a connection, and the IDs of recently reset streams.
@@ -172,7 +134,8 @@ impl Stream {
 pub(super) struct Streams {
     slots: Vec<Stream>,
     free: Vec<u32>,
-    by_id: HashMap<u32, u32, BuildHasherDefault<IdHasher>>,
+    /// The peer chooses the IDs, so their hash has a random seed. The map is never iterated.
+    by_id: foldhash::HashMap<u32, u32>,
     /// The highest stream identifier that the peer has used.
     pub(super) last_id: u32,
     /// Streams whose response ended before their request, oldest first, each with the time at which it is
@@ -185,30 +148,15 @@ pub(super) struct Streams {
     pub(super) cancelled: Cancellations,
     /// The most recent time passed to the connection.
     pub(super) now: Instant,
-    /// The initial receive window of a stream that the connection started with, in bytes.
-    pub(super) recv_window: u32,
-    /// The amount by which the server has lowered that window, in bytes.
-    pub(super) window_reduction: u32,
-    /// The total length of the messages for which credit has been granted, until their responses begin.
-    pub(super) reserved_bytes: usize,
-    /// The part of those messages that the peer has yet to send, in bytes.
-    pub(super) granted_bytes: usize,
-    /// The memory of the counted requests that have no reservation, until their responses begin.
-    pub(super) unanswered_bytes: usize,
 }
 
 impl Streams {
-    /// Creates an empty table. `recv_window` is the server's SETTINGS_INITIAL_WINDOW_SIZE.
-    pub(super) fn new(now: Instant, recv_window: u32) -> Streams {
+    /// Creates an empty table.
+    pub(super) fn new(now: Instant) -> Streams {
         Streams {
-            recv_window,
-            window_reduction: 0,
-            reserved_bytes: 0,
-            granted_bytes: 0,
-            unanswered_bytes: 0,
             slots: Vec::new(),
             free: Vec::new(),
-            by_id: HashMap::default(),
+            by_id: foldhash::HashMap::default(),
             last_id: 0,
             lingering: VecDeque::new(),
             reset: VecDeque::new(),
@@ -242,16 +190,14 @@ impl Streams {
         );
         self.last_id = id;
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Stream::vacant(self.now));
+            self.slots.push(Stream::vacant());
             self.slots.len() as u32 - 1
         });
         let stream = &mut self.slots[slot as usize];
         stream.id = id;
         stream.state = if end_stream { State::HalfClosedRemote } else { State::Open };
-        stream.opened_at = self.now;
-        stream.is_answered = false;
-        stream.recv_window = RecvWindow::new(self.recv_window, STREAM_WINDOW_MAX);
-        stream.recv_window.shift(-i64::from(self.window_reduction));
+        stream.uncredited_bytes = 0;
+        stream.sent_bytes = 0;
         stream.send_window = SendWindow::new(send_window);
         stream.body_left = body;
         self.by_id.insert(id, slot);
@@ -274,33 +220,15 @@ impl Streams {
         stream
     }
 
-    /// Iterates over the open and half-closed streams in slot order.
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (StreamKey, &mut Stream)> {
-        let open = self.slots.iter_mut().enumerate().filter(|(_, stream)| stream.id != 0);
-        open.map(|(slot, stream)| (stream.key(slot as u32), stream))
+    /// Returns the number of slots, including the free ones.
+    pub(super) fn slot_count(&self) -> usize {
+        self.slots.len()
     }
 
-    /// Sets the bytes that are missing from a stream's message, and those that are reserved for it.
-    pub(super) fn set_reservation(&mut self, key: StreamKey, missing_bytes: u32, reserved_bytes: u32) {
-        let stream = self.expect_mut(key);
-        let (old_granted, old_reserved) = (stream.granted_bytes(), stream.reserved_bytes as usize);
-        (stream.missing_bytes, stream.reserved_bytes) = (missing_bytes, reserved_bytes);
-        let granted = stream.granted_bytes();
-        self.granted_bytes = self.granted_bytes - old_granted + granted;
-        self.reserved_bytes = self.reserved_bytes - old_reserved + reserved_bytes as usize;
-    }
-
-    /// Releases what a stream's request holds until its response begins. A reservation whose message is
-    /// incomplete stays unless `is_last` says that the stream will take no more data.
-    #[inline]
-    pub(super) fn on_response(&mut self, key: StreamKey, is_last: bool) {
-        if self.reserved_bytes == 0 && self.unanswered_bytes == 0 {
-            return;
-        }
-        self.unanswered_bytes -= std::mem::take(&mut self.expect_mut(key).unanswered_bytes) as usize;
-        if is_last || self.expect_mut(key).missing_bytes == 0 {
-            self.set_reservation(key, 0, 0);
-        }
+    /// Returns the stream in `slot`, or `None` if that slot is free.
+    pub(super) fn key_in(&self, slot: usize) -> Option<StreamKey> {
+        let id = self.slots[slot].id;
+        (id != 0).then_some(StreamKey { slot: slot as u32, id })
     }
 
     /// Records the end of the response. Returns `true` if this closed the stream, and `false` if it lingers.
@@ -330,7 +258,6 @@ impl Streams {
 
     /// Closes the stream and frees its slot without sending anything.
     pub(super) fn close(&mut self, key: StreamKey) {
-        self.on_response(key, true);
         let stream = self.expect_mut(key);
         stream.id = 0;
         stream.clear_queue();
@@ -339,8 +266,9 @@ impl Streams {
         }
         stream.trailers = None;
         stream.reset_at_end = false;
-        (stream.scheduled, stream.wants_writable, stream.in_writable_queue) = (false, false, false);
-        (stream.missing_bytes, stream.is_held, stream.in_credit_queue) = (0, false, false);
+        stream.scheduled = false;
+        stream.wants_writable = false;
+        stream.is_urgent = false;
         self.by_id.remove(&key.id);
         self.free.push(key.slot);
     }
@@ -402,30 +330,6 @@ impl Streams {
     }
 }
 
-/// A fast multiplicative hasher for stream identifiers, which are small odd numbers.
-///
-/// The hash is deterministic, and the map is never iterated. A peer that chooses colliding identifiers must
-/// keep all those streams open, and the connection's memory limit allows so few that a lookup still takes
-/// microseconds.
-#[derive(Debug, Default)]
-pub(super) struct IdHasher(u64);
-
-impl Hasher for IdHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        for &byte in bytes {
-            self.write_u32(u32::from(byte));
-        }
-    }
-
-    fn write_u32(&mut self, id: u32) {
-        self.0 = (self.0 ^ u64::from(id)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
-}
-
 /// How long a stream whose response is complete waits for the end of the request.
 const LINGER_TIME: Duration = Duration::from_millis(50);
 /// Number of reset stream IDs to remember.
@@ -439,7 +343,7 @@ mod tests {
 
     #[test]
     fn slots_are_reused_and_stale_keys_are_invalid() {
-        let mut streams = Streams::new(Instant::now(), 0);
+        let mut streams = Streams::new(Instant::now());
         let first = streams.open(1, 100, true, None);
         assert_eq!(streams.find(1), Some(first));
         assert!(streams.end_local(first));
@@ -453,7 +357,7 @@ mod tests {
     #[test]
     fn stream_lingers_after_an_early_response_and_is_then_reset() {
         let start = Instant::now();
-        let mut streams = Streams::new(start, 0);
+        let mut streams = Streams::new(start);
         let (never_ends, ends_in_time) = (streams.open(1, 0, false, None), streams.open(3, 0, false, None));
         assert!(!streams.end_local(ends_in_time));
         assert!(!streams.end_local(never_ends));

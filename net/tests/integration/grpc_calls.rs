@@ -115,7 +115,7 @@ fn calls_are_counted_however_they_end() {
     bytes.extend(client.call(7, "/t.T/Nope", &[], b""));
     bytes.extend([client.headers(9, "/t.T/Echo", &[], 0), data(9, &[], flag::END_STREAM)].concat());
     client.feed(&bytes);
-    client.server.on_closed();
+    assert!(client.server.cancel_calls(&mut 100));
     let (ok, cancelled) = (Code::Ok as usize, Code::Canceled as usize);
     let counts = stats.counts();
     let row = |method: usize| {
@@ -485,6 +485,8 @@ fn large_request_never_waits_for_a_window() {
             match line.strip_prefix("< window ").and_then(|line| line.split_once(" +")) {
                 Some(("0", bytes)) => connection += bytes.parse::<i64>().unwrap(),
                 Some(("1", bytes)) => stream += bytes.parse::<i64>().unwrap(),
+                _ if line == "< settings [0, 4, 1, 0, 0, 0]" => stream += (16 << 20) - 65_535,
+                _ if line.starts_with("< ping") => {}
                 _ => assert_eq!(line, "! request 1 2000000 bytes"),
             }
         }
@@ -493,26 +495,21 @@ fn large_request_never_waits_for_a_window() {
 }
 
 #[test]
-fn partial_requests_are_bounded_by_the_memory_limit() {
+fn partial_requests_take_memory_for_what_has_arrived_and_not_for_what_is_announced() {
     let mut client = Client::new();
     let mut part = vec![0, 0, 0x1f, 0, 0];
     part.resize(16_384, 0);
+    let mut sent = 0;
     for stream in (1..2001).step_by(2) {
         let head = client.headers(stream, "/t.T/Hold", &[], 0);
         client.feed(&head);
         for _ in 0..5 {
             client.feed(&data(stream, &part, 0));
+            sent += part.len();
         }
-        // The unused capacity of the buffers is charged too, but it is exempt from the connection's limit.
-        let stream_bytes = client.server.stream_count() * abuse::STREAM_COST_BYTES;
-        assert!(client.server.buffered_bytes() + stream_bytes <= 65 << 20);
-        assert!(client.server.memory_bytes() <= 2 * (65 << 20));
-        if client.error.is_some() {
-            break;
-        }
+        assert!((sent..2 * sent).contains(&client.server.memory_bytes()));
     }
-    let lines = client.transcript();
-    assert!(lines.contains("grpc-status=8") || lines.contains("code 7"), "no stream or message was rejected");
+    assert_eq!((client.error, client.server.stream_count()), (None, 1000));
 }
 
 #[test]
@@ -550,23 +547,12 @@ fn http_request_is_reported_when_its_body_is_complete() {
     );
     client.lines.clear();
     client.server.begin_http_response(range.call, &[(":status", b"200")]);
-    assert!(client.server.push_http_body(range.call, b"{}\n"));
+    client.server.push_http_body(range.call, b"{}\n");
     client.server.end_http_response(range.call);
     client.flush();
     client.expect(&["< headers 1 :status=200", "< data 1 \"{}\\n\"", "< data 1 \"\" end"]);
-    assert!(!client.server.push_http_body(range.call, b"more"), "the response has already ended");
-}
-
-/// nghttp2 sends no DATA frame at all while the window of the stream is closed.
-#[test]
-fn throttled_http_request_has_credit_left_for_the_frame_that_ends_it() {
-    let mut client = Client::serving_http();
-    client.server.http().manage_credit(1 << 20);
-    client.server.http().throttle(client.now);
-    let json = [("content-type", "application/json"), ("content-length", "1024")];
-    let head = client.headers(1, "/v3/kv/put", &json, 0);
-    client.feed(&[head, data(1, &[b' '; 1024], 0)].concat());
-    assert!(client.transcript().contains("< window 1 +"));
+    client.server.push_http_body(range.call, b"more");
+    assert_eq!(client.server.output_len(), 0, "the response has already ended");
 }
 
 /// A reset releases the body's memory, and an oversized body is cut off.

@@ -101,27 +101,6 @@ fn frequent_pings_without_responses_close_the_connection() {
 fn exceeding_a_frame_limit_closes_the_connection() {
     let calm = 11;
     assert_goaway(&settings(&[]).repeat(abuse::SETTINGS_COUNT_MAX as usize), calm, "too_many_settings");
-    let mut client = Client::new();
-    let mut resets = Vec::new();
-    for n in 0..=abuse::RESET_COUNT_FREE + abuse::RESET_COUNT_MAX {
-        resets.extend(client.headers(2 * n + 1, "/t.T/Hold", &[], 0));
-        resets.extend(reset(2 * n + 1));
-    }
-    assert_goaway(&resets, calm, "too_many_resets");
-    // Resets that the server sends because of stream errors count towards the same limit.
-    let mut bad_updates = Vec::new();
-    let mut client = Client::new();
-    for n in 0..=abuse::RESET_COUNT_FREE + abuse::RESET_COUNT_MAX {
-        bad_updates.extend(client.headers(2 * n + 1, "/t.T/Hold", &[], 0));
-        bad_updates.extend(window_update(2 * n + 1, 0));
-    }
-    assert_goaway(&bad_updates, calm, "too_many_resets");
-    let head = Client::new().headers(1, "/t.T/Hold", &[], 0);
-    let empty = [head.clone(), data(1, &[], 0).repeat(1100)].concat();
-    assert_goaway(&empty, calm, "too_many_idle_frames");
-    let priority = raw(FrameKind::Priority, 0, 1, &[0, 0, 0, 3, 1]);
-    assert_goaway(&[head.clone(), priority.repeat(1100)].concat(), calm, "too_many_idle_frames");
-    assert_goaway(&window_update(0, 1).repeat(10_100), calm, "too_many_window_updates");
     let start = raw(FrameKind::Headers, 0, 1, &[]);
     let more = raw(FrameKind::Continuation, 0, 1, &[]);
     assert_goaway(&[start.clone(), more.repeat(17)].concat(), calm, "too_many_continuations");
@@ -130,54 +109,53 @@ fn exceeding_a_frame_limit_closes_the_connection() {
 }
 
 #[test]
-fn frames_for_closed_streams_count_as_idle() {
-    let mut client = Client::new();
-    let mut bytes = client.call(1, "/t.T/Echo", &[], b"");
-    for _ in 0..1100 {
-        bytes.extend(data(1, b"x", 0));
+fn resets_and_useless_frames_are_charged_as_work_and_hold_no_memory() {
+    type Frames = fn(&mut Client, u32) -> Vec<u8>;
+    let floods: [Frames; 6] = [
+        |client, id| [client.call(id, "/t.T/Hold", &[], b""), reset(id)].concat(),
+        |client, id| [client.headers(id, "/t.T/Hold", &[], 0), window_update(id, 0)].concat(),
+        |client, id| [client.call(id, "/t.T/Echo", &[], b""), data(id, b"x", 0).repeat(2)].concat(),
+        |_, _| data(1, &[], 0),
+        |_, _| raw(FrameKind::Priority, 0, 1, &[0, 0, 0, 3, 1]),
+        |_, _| window_update(0, 1),
+    ];
+    for flood in floods {
+        let mut client = Client::new();
+        let head = client.headers(1, "/t.T/Hold", &[], 0);
+        client.feed(&head);
+        let memory_bytes = client.server.memory_bytes();
+        for id in (3..4000).step_by(2) {
+            let (frames, work_left) = (flood(&mut client, id), *client.server.http().work_left());
+            client.feed(&frames);
+            assert!(*client.server.http().work_left() < work_left);
+        }
+        assert_eq!((client.error, client.server.memory_bytes()), (None, memory_bytes));
     }
-    client.feed(&bytes);
-    // The stream closed normally, so the first frame is a stream error and causes a reset. The others count
-    // as idle frames.
-    assert_eq!(client.error.unwrap().text, "too_many_idle_frames");
-    let mut client = Client::new();
-    let head = client.headers(1, "/t.T/Hold", &[], 0);
-    client.feed(&[head, window_update(1, 0)].concat());
-    assert!(client.error.is_none());
-    client.feed(&data(1, b"x", 0).repeat(1100));
-    assert_eq!(client.error.unwrap().text, "too_many_idle_frames");
 }
 
 #[test]
-fn client_that_ignores_the_stream_limit_is_disconnected() {
+fn streams_beyond_the_limit_are_refused() {
     let mut limited = config();
     limited.http.max_concurrent_streams = Some(1);
     let mut client = Client::with(limited);
     client.feed(&hello());
     let mut at_limit = 0;
-    for n in 0..=abuse::REFUSED_COUNT_MAX {
+    for n in 0..=1000 {
         let head = client.headers(2 * n + 1, "/t.T/Hold", &[], 0);
         client.feed(&head);
         at_limit += u32::from(client.server.take_limit() == Some(abuse::TOO_MANY_STREAMS));
         assert!(client.error.is_none());
     }
-    assert_eq!(at_limit, abuse::REFUSED_COUNT_MAX);
-    let head = client.headers(2 * abuse::REFUSED_COUNT_MAX + 3, "/t.T/Hold", &[], 0);
-    client.feed(&head);
-    assert_eq!(client.error.unwrap().text, "too_many_refused_streams");
+    assert_eq!((at_limit, client.server.stream_count()), (1000, 1));
 }
 
 #[test]
 fn every_limit_has_a_specific_remedy() {
     let unknown = abuse::remedy("some protocol error");
     for limit in [
-        "too_many_resets",
         "too_many_pings",
         "too_many_settings",
-        "too_many_idle_frames",
-        "too_many_window_updates",
         "too_many_continuations",
-        "too_many_refused_streams",
         "header block too large",
         "handshake timeout",
         "header timeout",
@@ -185,8 +163,6 @@ fn every_limit_has_a_specific_remedy() {
         "keepalive timeout",
         abuse::HEADERS_TOO_LARGE,
         abuse::TOO_MANY_STREAMS,
-        abuse::TOO_MANY_UPLOADS,
-        abuse::MEMORY_FULL,
         abuse::MEMORY_FULL_ALL,
         abuse::MESSAGE_TIMEOUT,
     ] {
@@ -201,7 +177,6 @@ fn cancelling_many_established_calls_is_allowed() {
         let head = client.headers(2 * n + 1, "/t.T/Chat", &[], 0);
         client.feed(&head);
     }
-    client.wait(abuse::RESET_AGE_MAX);
     for n in 0..1000 {
         client.feed(&reset(2 * n + 1));
     }
@@ -211,31 +186,14 @@ fn cancelling_many_established_calls_is_allowed() {
 }
 
 #[test]
-fn cancelling_answered_calls_is_allowed_and_cancelling_unanswered_ones_is_not() {
-    for waits_for_response in [true, false] {
-        let mut client = Client::new();
-        for stream in (1..6000).step_by(2) {
-            let request =
-                [client.headers(stream, "/t.T/Chat", &[], 0), data(stream, &grpc(b"a"), 0)].concat();
-            let bytes = [&request[..], &reset(stream)].concat();
-            bytes
-                .chunks(if waits_for_response { request.len() } else { bytes.len() })
-                .for_each(|part| client.feed(part));
-        }
-        assert_eq!(client.error.map(|error| error.text), (!waits_for_response).then_some("too_many_resets"));
-    }
-}
-
-#[test]
 fn nothing_is_sent_on_a_stream_whose_cancellation_has_been_read() {
-    let (small, large) = (grpc(b"a"), grpc(&[0; 100_000]));
+    let small = grpc(b"a");
     // Without the cancellation, each of these makes the server send a frame on the stream.
     let cases = [
         ("/t.T/Chat", data(1, &small, 0), data(1, &[], flag::END_STREAM)),
         ("/t.T/Chat", data(1, &small, 0), data(1, &small, 0)),
         ("/t.T/Chat", vec![], window_update(1, 0)),
         ("/t.T/Echo", vec![], data(1, &small, flag::END_STREAM)),
-        ("/t.T/Echo", vec![], data(1, &large[..100], 0)),
         ("/t.T/Echo", data(1, &grpc(&[0; 500]), flag::END_STREAM), window_update(1, 1000)),
         ("/t.T/Big", data(1, &grpc(&500u32.to_be_bytes()), flag::END_STREAM), window_update(1, 1000)),
     ];

@@ -14,7 +14,7 @@ use crate::telemetry::logging::Level;
 const IMPLEMENTED_GATES: [&str; 4] =
     ["AllAlpha", "CompactHashCheck", "InitialCorruptCheck", "LeaseCheckpoint"];
 
-/// The upper limit of `--max-request-bytes`. It follows from the 64 MiB that one connection may buffer.
+/// The upper limit of `--max-request-bytes`. A write must fit into the 64 MiB that a leader may have uncommitted.
 const REQUEST_BYTES_MAX: u64 = 48 << 20;
 
 /// Returns the flag that supplies the value of `name`: its deprecated alias if that is set, and otherwise

@@ -14,7 +14,6 @@ use super::flush::Flusher;
 use super::http1::Http1Timeouts;
 use super::limits::{ConnectionBudget, ConnectionHandle, ConnectionLimits, ConnectionPermit, ServedAs};
 use super::shares::Verdict;
-use super::slow_start::SlowStartList;
 use super::socket::Http2Socket;
 use super::table::ConnTable;
 use crate::context::{LoopState, ThreadContext};
@@ -35,7 +34,6 @@ pub(crate) struct Connections<S> {
     pub client_sockets: SharedSockets,
     pub(super) limits: ConnectionLimits,
     pub(super) http1_timeouts: Http1Timeouts,
-    pub(super) slow_start: RefCell<SlowStartList>,
     pub(super) flusher: Rc<Flusher<S>>,
     table: RefCell<ConnTable>,
     opening: Opening,
@@ -51,7 +49,6 @@ impl<S: StoreHandle> Connections<S> {
             client_sockets: SharedSockets::default(),
             limits: ConnectionLimits::new(budget),
             http1_timeouts: Http1Timeouts::default(),
-            slow_start: RefCell::default(),
             table: RefCell::default(),
             opening: Rc::new(Cell::new(Instant::now())),
             flush_count: Cell::new(0),
@@ -165,7 +162,7 @@ impl<S: StoreHandle> Connections<S> {
         self.context.state.borrow_mut().dispatcher.close(socket.id);
         self.table.borrow_mut().remove(socket.id);
         // The next iteration tells the replica thread about the forwarded calls that have been cancelled,
-        // and passes the connection's flow-control credit on to others.
+        // and releases the rest of the calls if they are very many.
         self.context.wake();
     }
 
@@ -186,7 +183,6 @@ impl<S: StoreHandle> Connections<S> {
     ///
     /// Returns a storage error that occurred while a streamed response was being produced.
     pub(crate) fn flush_streams(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
-        self.flusher.flush_unblocked(state)?;
         // A connection buffers far less than the scheduler grants, so a call can only use its grant if its
         // output is sent between its turns. Every turn is charged, which ends the loop.
         loop {
@@ -196,11 +192,6 @@ impl<S: StoreHandle> Connections<S> {
                 return Ok(());
             }
         }
-    }
-
-    /// Returns whether sockets that were full wait for the next [`Connections::flush_streams`].
-    pub(crate) fn has_unblocked(&self) -> bool {
-        self.flusher.has_unblocked()
     }
 
     /// Returns the number of calls of [`Connections::flush`] so far.

@@ -3,19 +3,15 @@
 //! In each event-loop iteration, every connection with new output is flushed, so all of its small responses
 //! leave in one send. Streamed responses follow in further sends, for as long as the scheduler allows.
 //!
-//! A socket that was full still has output when it becomes writable. Many sockets can become writable at
-//! once, and sending to all of them would delay every other request, so their clients take turns, as bulk work.
+//! A socket that was full and has become writable waits in the dispatcher for its turn.
 
-use std::cell::RefCell;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use engine::replica::Fatal;
-use engine::replica::view::{ReadStore, StoreHandle};
+use engine::replica::view::StoreHandle;
 use net::h2::abuse;
-use service::FairQueue;
-use storage::sched::Task;
 
 use super::socket::{Http2Socket, SendOutcome};
 use super::table::ConnTable;
@@ -24,18 +20,11 @@ use crate::context::{LoopState, ThreadContext};
 /// Flushes the connections of one thread.
 pub(super) struct Flusher<S> {
     context: Rc<ThreadContext<S>>,
-    /// The sockets that were full and have become writable.
-    unblocked: RefCell<FairQueue<Rc<Http2Socket>>>,
 }
 
 impl<S: StoreHandle> Flusher<S> {
     pub(super) fn new(context: Rc<ThreadContext<S>>) -> Flusher<S> {
-        Flusher { context, unblocked: RefCell::default() }
-    }
-
-    /// Returns whether any socket waits for [`Flusher::flush_unblocked`].
-    pub(super) fn has_unblocked(&self) -> bool {
-        !self.unblocked.borrow().is_empty()
+        Flusher { context }
     }
 
     /// Closes the connections that the dispatcher has evicted to free memory and wakes those whose input may
@@ -67,22 +56,6 @@ impl<S: StoreHandle> Flusher<S> {
             }
         }
         Ok(())
-    }
-
-    /// Sends the output of the sockets that have become writable: of one, and of more while the scheduler has
-    /// a grant for streamed responses.
-    pub(super) fn flush_unblocked(self: &Rc<Self>, state: &mut LoopState<S>) -> Result<(), Fatal> {
-        loop {
-            let Some(socket) = self.unblocked.borrow_mut().pop() else { return Ok(()) };
-            socket.is_blocked.set(false);
-            let bytes = state.dispatcher.output(socket.id, &mut state.store.pin())?.len();
-            self.flush_one(&socket, state)?;
-            let mut store = state.store.pin();
-            store.scheduler().charge_bytes(Task::Stream, bytes);
-            if store.scheduler().grant(Task::Stream).0 == 0 {
-                return Ok(());
-            }
-        }
     }
 
     /// Sends a connection's output. If the socket is full, a new task waits until it is writable.
@@ -119,7 +92,7 @@ impl<S: StoreHandle> Flusher<S> {
     }
 
     /// Retries a send that found the socket full. If it is still full, waits until it is writable and then
-    /// queues it for [`Flusher::flush_unblocked`].
+    /// tells the dispatcher.
     async fn wait_until_writable(self: Rc<Self>, socket: Rc<Http2Socket>) {
         // If the client reads as fast as the server writes, the socket is writable again by now. Without this
         // yield, this task and the event loop could alternate without ever polling for I/O, and completed WAL
@@ -142,11 +115,9 @@ impl<S: StoreHandle> Flusher<S> {
         if let Err(fatal) = waited.await {
             self.context.exit_fatal(&fatal);
         }
+        socket.is_blocked.set(false);
         if was_full {
-            let client = self.context.state.borrow().dispatcher.connections().client(socket.id);
-            self.unblocked.borrow_mut().push(client.unwrap_or_default(), Rc::clone(&socket));
-        } else {
-            socket.is_blocked.set(false);
+            self.context.state.borrow_mut().dispatcher.on_socket_writable(socket.id);
         }
         Self::close_if_finished(&socket, &mut self.context.state.borrow_mut());
         self.context.wake();

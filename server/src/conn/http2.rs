@@ -5,7 +5,6 @@
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Instant;
 
 use engine::replica::view::StoreHandle;
@@ -14,7 +13,6 @@ use service::http::endpoints::Port;
 
 use super::handler::ConnectionHandler;
 use super::limits::{ConnectionPermit, ServedAs};
-use super::slow_start;
 use super::socket::Http2Socket;
 use crate::context::LoopState;
 use crate::runtime::Stream;
@@ -65,9 +63,6 @@ impl<H: ConnectionHandler> Reader<H> {
         let context = Rc::clone(&self.handler.connections().context);
         let mut wants_input = self.dispatch(0)?;
         let (mut reads_without_wait, mut discarded_bytes) = (0, 0);
-        let slow_start = &self.handler.connections().slow_start;
-        let mut throttled_until =
-            self.socket.remote.and_then(|remote| slow_start.borrow().until(remote.ip()));
         loop {
             if !wants_input {
                 // Backpressure: too much output is pending, or the client has used up its share.
@@ -81,12 +76,7 @@ impl<H: ConnectionHandler> Reader<H> {
                 context.runtime.yield_to_io().await;
                 reads_without_wait = 0;
             }
-            throttled_until = throttled_until.filter(|until| Instant::now() < *until);
-            let len_max = if throttled_until.is_some() { slow_start::READ_BYTES_MAX } else { usize::MAX };
-            let Some((len, waited)) = self.read(len_max).await? else {
-                wants_input = self.dispatch(0)?;
-                continue;
-            };
+            let (len, waited) = self.read().await?;
             if len == 0 {
                 return Ok(());
             }
@@ -100,33 +90,25 @@ impl<H: ConnectionHandler> Reader<H> {
                 continue;
             }
             wants_input = self.dispatch(len)?;
-            if len == len_max {
-                context.runtime.sleep(slow_start::READ_DELAY).await;
-            }
         }
     }
 
-    /// Copies the unconsumed input to the start of the thread's read buffer and reads at most `len_max` bytes
-    /// after it. Returns the number of bytes read, and whether the read had to wait. Returns `None` if the
-    /// dispatcher resumes the connection first.
+    /// Copies the unconsumed input to the start of the thread's read buffer and reads more bytes after it. Returns the
+    /// number of bytes read, and whether the read had to wait.
     ///
     /// The caller must call [`Reader::dispatch`] before it yields, because other tasks use the same buffer.
-    async fn read(&self, len_max: usize) -> io::Result<Option<(usize, bool)>> {
+    async fn read(&self) -> io::Result<(usize, bool)> {
         let (read_buffer, start) = (&self.handler.connections().context.read_buffer, self.unconsumed.len());
         let mut waited = false;
         let read = poll_fn(|context| {
             let mut buffer = read_buffer.borrow_mut();
             buffer[..start].copy_from_slice(&self.unconsumed);
-            let end = buffer.len().min(start.saturating_add(len_max));
-            let read = self.socket.poll_read(context, &mut buffer[start..end]);
+            let read = self.socket.poll_read(context, &mut buffer[start..]);
             waited |= read.is_pending();
-            match read {
-                Poll::Pending => self.socket.poll_resumed(context).map(|()| Ok(None)),
-                read => read.map_ok(Some),
-            }
+            read
         });
         let len = read.await?;
-        Ok(len.map(|len| (len, waited)))
+        Ok((len, waited))
     }
 
     /// Passes the unconsumed input and the `len` bytes that were just read to the dispatcher. Returns whether
@@ -160,9 +142,6 @@ impl<H: ConnectionHandler> Reader<H> {
             Err(fatal) => context.exit_fatal(&fatal),
             Ok(Err(error)) => {
                 context.rejections.record(error.text, socket.remote);
-                if let Some(remote) = socket.remote {
-                    connections.slow_start.borrow_mut().on_protocol_error(now, remote.ip());
-                }
                 // Send the reason to the client, but only if the socket accepts it without waiting.
                 let _ = connections.flusher.try_send(socket, &mut state);
                 Err(io::Error::other(error.to_string()))

@@ -20,7 +20,6 @@ mod http2;
 mod limits;
 mod role;
 mod shares;
-mod slow_start;
 mod socket;
 mod table;
 

@@ -31,7 +31,7 @@ pub(super) struct Http2Socket {
     pub id: ConnId,
     /// The client's address, or `None` for a Unix socket.
     pub remote: Option<SocketAddr>,
-    /// Whether the socket was full, and waits to become writable or for its turn after that.
+    /// Whether the socket was full, and waits to become writable.
     pub is_blocked: Cell<bool>,
     /// This field precedes the stream, so that it is dropped first.
     _shared: SharedSocket,
@@ -44,8 +44,6 @@ pub(super) struct Http2Socket {
     is_shut_down: Cell<bool>,
     /// Notified when all output has been sent, paused input may continue, or the socket is shut down.
     input_unblocked: LocalNotify,
-    /// Notified when the dispatcher may have a request to continue with, although no more bytes have arrived.
-    input_resumed: LocalNotify,
 }
 
 impl Http2Socket {
@@ -67,7 +65,6 @@ impl Http2Socket {
             has_ended_output: Cell::new(false),
             is_shut_down: Cell::new(false),
             input_unblocked: LocalNotify::default(),
-            input_resumed: LocalNotify::default(),
         }
     }
 
@@ -125,12 +122,6 @@ impl Http2Socket {
     /// Wakes the reading task, because the dispatcher has resumed the connection's input.
     pub(super) fn resume_input(&self) {
         self.input_unblocked.notify();
-        self.input_resumed.notify();
-    }
-
-    /// Polls for [`Http2Socket::resume_input`] while the reading task waits for more bytes.
-    pub(super) fn poll_resumed(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.input_resumed.poll_wait(context)
     }
 
     /// Waits until the dispatcher may accept input again. Returns `false` if the connection has been shut

@@ -12,7 +12,7 @@ use net::grpc::{LocalCall, Metadata, Status};
 use service::LocalCaller;
 
 use crate::conn::ConnectionHandler;
-use crate::runtime::{BlockingPool, JobKind};
+use crate::runtime::{BlockingPool, BlockingSlot, JobKind};
 
 /// Opens gRPC calls on this thread for the gateway, and runs its large JSON conversions on background
 /// threads.
@@ -36,6 +36,8 @@ impl<H> Clone for GatewayHost<H> {
 }
 
 impl<H: ConnectionHandler> service::http::gateway::Host for GatewayHost<H> {
+    type Thread = BlockingSlot;
+
     fn call_local(&self, path: &str, metadata: Metadata) -> Result<LocalCall, Status> {
         let dispatcher = &mut self.handler.connections().context.state.borrow_mut().dispatcher;
         dispatcher.call_for_http(
@@ -46,14 +48,23 @@ impl<H: ConnectionHandler> service::http::gateway::Host for GatewayHost<H> {
         )
     }
 
-    async fn in_background<T: Send + 'static>(
-        &self,
-        call: &LocalCall,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
+    fn open_request(&self) -> LocalCall {
+        let dispatcher = &mut self.handler.connections().context.state.borrow_mut().dispatcher;
+        dispatcher.connections_mut().open_http_request(self.remote)
+    }
+
+    async fn wait_for_thread(&self, call: &LocalCall) -> BlockingSlot {
         let context = &self.handler.connections().context;
         let client =
             context.state.borrow().dispatcher.connections().client_of_local(call).unwrap_or_default();
-        BlockingPool::reserve_for(JobKind::JsonConversion, client).await.run(context.runtime, work).await
+        BlockingPool::reserve_for(JobKind::JsonConversion, client).await
+    }
+
+    async fn run_on<T: Send + 'static>(
+        &self,
+        thread: BlockingSlot,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        thread.run(self.handler.connections().context.runtime, work).await
     }
 }

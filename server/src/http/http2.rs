@@ -5,94 +5,74 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::task::{Poll, ready};
+use std::time::Instant;
 
 use net::grpc::{CallId, HttpRequest};
+use service::http::body::ResponseBody;
 use service::http::endpoints::{Port, Response};
-use service::http::gateway::{self, GatewayResponse, JsonStream};
 use service::http::serve;
 use service::{ConnId, HttpConnection};
 
-use super::gateway::GatewayHost;
 use super::probes::{HealthProbes, ReplicaQueries};
 use crate::conn::ConnectionHandler;
 use crate::context::ThreadContext;
 
-/// How often a request that has nothing to send checks whether its client is still connected.
-const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A streamed response pauses while more than this much output is waiting for the client.
-const UNSENT_BYTES_MAX: usize = 64 << 10;
-
-/// How often a paused response checks whether it may continue.
-const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// Responds to `request`, which arrived on `conn`, from the JSON gateway or from the other `endpoints`.
+///
+/// If the client goes away, the request is cancelled, so that it cannot acquire a lock for that client.
 pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
     endpoints: &HealthProbes<H>,
     conn: ConnId,
     port: &Port,
     mut request: HttpRequest,
 ) {
-    let context = &*endpoints.host.handler.connections().context;
-    let body = std::mem::take(&mut request.body);
-    if !body.is_empty() && !gateway::keeps_reservation(&request.target) {
-        with_http(context, conn, |http| http.release_credit(request.call));
-        context.wake();
-    }
-    let mut call = pin!(serve::respond_http2(&request, body, port, endpoints));
-    let response = loop {
-        if let Some(response) = context.runtime.timeout(DISCONNECT_POLL_INTERVAL, call.as_mut()).await {
-            break response;
-        }
-        let dispatcher = &mut context.state.borrow_mut().dispatcher;
-        if dispatcher.connections_mut().http(conn).push_body(request.call, &[]).is_none() {
-            // The client is gone. Returning cancels the call, so that it cannot acquire a lock for that
-            // client.
-            return dispatcher.connections_mut().http(conn).end_response(request.call);
-        }
+    let (context, call) = (&*endpoints.host.handler.connections().context, request.call);
+    let stream = Stream { context, conn, call };
+    let text = std::mem::take(&mut request.body);
+    let response = pin!(serve::respond_http2(&request, text, port, endpoints));
+    let Some(response) = stream.in_turn(response).await else { return };
+    let Some((head, mut body)) = ResponseBody::split(response) else {
+        return stream.send(|http| http.abandon(Instant::now(), call));
     };
-    match response {
-        GatewayResponse::Complete(response) => send_response(context, conn, &request, response),
-        GatewayResponse::Withheld(_) => {
-            with_http(context, conn, |http| http.abandon(Instant::now(), request.call));
-            context.wake();
-        }
-        GatewayResponse::Streamed(head, lines) => {
-            stream_response(context, conn, request.call, head, lines).await
-        }
-        GatewayResponse::Large(response, call) => {
-            // From here on, the body is charged to the HTTP/2 connection.
-            send_response(context, conn, &request, response);
-            call.charge(0);
-            // The client's further scrapes wait until it has read this one.
-            let queued = || with_http(context, conn, |http| http.queued(request.call));
-            while call.has_reservation() && queued() > 0 {
-                context.runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
-            }
+    stream.send(|http| begin_response(http, call, &head, body.remaining_len()));
+    while request.method != "HEAD" && body.remaining_len() != Some(0) {
+        match stream.in_turn(poll_fn(|task| body.poll_part(task))).await.flatten() {
+            Some(Ok(part)) => stream.send(|http| http.push_body(call, &part)),
+            Some(Err(_)) => return stream.send(|http| http.reset(call)),
+            None => break,
         }
     }
+    stream.send(|http| http.end_response(call));
 }
 
-/// Calls `action` with the HTTP side of the connection `conn`.
-fn with_http<S, T>(
-    context: &ThreadContext<S>,
+/// The HTTP/2 stream of one request.
+struct Stream<'a, S> {
+    context: &'a ThreadContext<S>,
     conn: ConnId,
-    action: impl FnOnce(&mut HttpConnection<'_>) -> T,
-) -> T {
-    action(&mut context.state.borrow_mut().dispatcher.connections_mut().http(conn))
+    call: CallId,
 }
 
-/// Sends a complete response.
-fn send_response<S>(context: &ThreadContext<S>, conn: ConnId, request: &HttpRequest, response: Response) {
-    let dispatcher = &mut context.state.borrow_mut().dispatcher;
-    let mut http = dispatcher.connections_mut().http(conn);
-    begin_response(&mut http, request.call, &response, Some(response.body.len()));
-    if request.method != "HEAD" {
-        http.push_body(request.call, &response.body);
+impl<S> Stream<'_, S> {
+    /// Runs `work` when the stream may send. Returns `None` if the client goes away first.
+    async fn in_turn<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = pin!(work);
+        poll_fn(|task| {
+            let is_open = ready!(self.with_http(|http| http.poll_writable(self.call, task)));
+            if is_open { work.as_mut().poll(task).map(Some) } else { Poll::Ready(None) }
+        })
+        .await
     }
-    http.end_response(request.call);
-    context.wake();
+
+    /// Calls `action`, and has the event loop send its output.
+    fn send(&self, action: impl FnOnce(&mut HttpConnection<'_>)) {
+        self.with_http(action);
+        self.context.wake();
+    }
+
+    fn with_http<T>(&self, action: impl FnOnce(&mut HttpConnection<'_>) -> T) -> T {
+        action(&mut self.context.state.borrow_mut().dispatcher.connections_mut().http(self.conn))
+    }
 }
 
 /// Sends the status and the headers of `head`. `len` is the length of the body, if that is known.
@@ -101,39 +81,6 @@ fn begin_response(http: &mut HttpConnection<'_>, call: CallId, head: &Response, 
     let headers = head.headers.iter().map(|(name, value)| (*name, value.as_bytes()));
     let len = len.iter().map(|len| ("content-length", len.as_bytes()));
     http.begin_response(call, head.status, headers.chain(len).chain([("date", date.as_bytes())]));
-}
-
-/// Sends a streamed JSON response, one line per message, until the stream ends or the client disconnects.
-async fn stream_response<H: ConnectionHandler>(
-    context: &ThreadContext<H::Store>,
-    conn: ConnId,
-    call: CallId,
-    head: Response,
-    mut lines: Box<JsonStream<GatewayHost<H>>>,
-) {
-    // Returns the number of unsent bytes, or `None` if the client is gone.
-    let append = |bytes: &[u8]| with_http(context, conn, |http| http.push_body(call, bytes));
-    with_http(context, conn, |http| begin_response(http, call, &head, None));
-    loop {
-        context.wake();
-        let next = poll_fn(|task| lines.poll_line(task));
-        let line = match context.runtime.timeout(DISCONNECT_POLL_INTERVAL, next).await {
-            Some(None) => break,
-            Some(Some(line)) => line,
-            None => String::new(),
-        };
-        let mut unsent = append(line.as_bytes());
-        while unsent.is_some_and(|bytes| bytes > UNSENT_BYTES_MAX) {
-            context.wake();
-            context.runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
-            unsent = append(&[]);
-        }
-        if unsent.is_none() {
-            break;
-        }
-    }
-    with_http(context, conn, |http| http.end_response(call));
-    context.wake();
 }
 
 /// Returns the current time in the format of the `Date` header.

@@ -72,10 +72,15 @@ pub(super) async fn serve(
         .as_ref()
         .map(|tracing| Tracer::start(tracing, config.etcd_version, config.key_prefix_depth, &metrics, log));
     let limits = storage.opened.replica.config();
+    let index_bytes = storage.opened.replica.store().pages().live_bytes();
     let settings = ThreadSettings {
         disconnector: Disconnector::start(log.clone(), limits.stuck_timeout())
             .map_err(RunError::DisconnectorThread)?,
-        dispatcher: dispatcher_config(config, credentials.jwt, Arc::new(client_memory(config))),
+        dispatcher: dispatcher_config(
+            config,
+            credentials.jwt,
+            Arc::new(client_memory(config, index_bytes, log)),
+        ),
         log: log.clone(),
         runtime,
         usage: Arc::default(),

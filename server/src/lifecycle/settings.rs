@@ -12,11 +12,13 @@ use peer::connections::Timeouts;
 use service::http::access::AccessPolicy;
 use service::jwt::Jwt;
 use storage::wal;
+use tuning::probe::memory::MemoryLimits;
 
 use crate::config::{AllowList, Config};
 use crate::datadir::Identity;
 use crate::datadir::import::ApplyLimits;
 use crate::runtime::{random, wall_clock};
+use crate::telemetry::logging::Logger;
 use crate::transport::TransportConfig;
 
 /// Mappings of the history may cover at most the memory available to the process divided by this. That makes
@@ -88,12 +90,28 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings
 }
 
-/// Creates the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
-pub(super) fn client_memory(config: &Config) -> service::ClientMemory {
+/// Creates and logs the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
+pub(super) fn client_memory(config: &Config, index_bytes: u64, log: &Logger) -> service::ClientMemory {
+    let (bytes, source) = match config.client_memory_bytes {
+        0 => default_client_memory(MemoryLimits::read(), index_bytes),
+        bytes => (bytes, "--kontiki-client-memory-bytes"),
+    };
     let bytes_min = request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES).saturating_mul(4);
-    service::ClientMemory::new(
-        usize::try_from(config.client_memory_bytes).unwrap_or(usize::MAX).max(bytes_min),
-    )
+    let bytes = bytes.max(bytes_min as u64);
+    log.info("limiting the memory for clients", &[("limit-bytes", &bytes), ("source", &source)]);
+    service::ClientMemory::new(usize::try_from(bytes).unwrap_or(usize::MAX))
+}
+
+/// Returns the default of `--kontiki-client-memory-bytes`, and what it follows from.
+///
+/// etcd needs more than three times the size of the requests and responses that it holds, so a third of the cgroup
+/// serves whatever etcd would. Without a cgroup, the member shares its host with other programs.
+fn default_client_memory(limits: MemoryLimits, index_bytes: u64) -> (u64, &'static str) {
+    match limits.cgroup_bytes {
+        // The kernel evicts the pages of an index that does not fit.
+        Some(bytes) => ((bytes - index_bytes.min(bytes / 2)) / 3, "the memory limit of the cgroup"),
+        None => ((limits.host_bytes.unwrap_or(0) / 8).clamp(512 << 20, 2 << 30), "the memory of the host"),
+    }
 }
 
 pub(super) fn dispatcher_config(
@@ -168,4 +186,23 @@ pub(super) fn http_access(config: &Config, is_tls: bool) -> AccessPolicy {
 
 fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.as_str().to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_limit_on_client_memory_follows_the_cgroup_or_else_the_host() {
+        let default_mib = |host_mib: u64, cgroup_mib: Option<u64>, index_mib: u64| {
+            let limits = MemoryLimits {
+                host_bytes: Some(host_mib << 20),
+                cgroup_bytes: cgroup_mib.map(|mib| mib << 20),
+            };
+            default_client_memory(limits, index_mib << 20).0 >> 20
+        };
+        assert_eq!([2048, 8192, 65_536].map(|host| default_mib(host, None, 100)), [512, 1024, 2048]);
+        assert_eq!([0, 150, 900].map(|index| default_mib(65_536, Some(600), index)), [200, 150, 100]);
+        assert_eq!(default_mib(65_536, Some(12_288), 0), 4096);
+    }
 }

@@ -176,7 +176,7 @@ impl FrontendThread {
         }
         self.handler.replica.send_requests(dispatcher);
         let has_batches = self.handler.replica.prepare_to_sleep(dispatcher);
-        Ok(wakeup.or_now(has_batches || connections.has_unblocked()))
+        Ok(wakeup.or_now(has_batches))
     }
 
     /// Shares this thread's metrics, usage and number of connections with the other threads.

@@ -218,7 +218,7 @@ impl ReplicaThread {
             true => dispatcher.finish_iteration(replica.scheduler()),
             false => dispatcher.finish_replica_iteration(replica),
         };
-        Ok(wakeup.or_now(has_batches || connections.has_unblocked()))
+        Ok(wakeup.or_now(has_batches))
     }
 
     /// Runs an iteration up to the sending of ordinary responses. Returns `true` if history was read inline,

@@ -4,13 +4,14 @@
 //! cancelled it, its deadline passed, its connection closed or the server ended it. [`OpenCalls::charge`] is
 //! the only place that says how much memory each state holds.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::replica::view::{ReadStore, StartupPhase};
 use engine::replica::{CallId, Replica, StuckCause};
+use net::grpc::Status;
 use net::grpc::stats::CallTimings;
-use net::grpc::{Code, Status};
 
 use crate::audit::{AuditedCall, Auditor};
 use crate::authn::{Credentials, Identity};
@@ -27,13 +28,8 @@ use crate::route::{self, KvMethod, Method, RpcKind};
 use crate::rpc::StreamAction;
 use crate::watch::Watches;
 
-/// Maximum bytes of responses that one call may queue while its flow-control window is closed. A client that
-/// keeps sending requests without reading the responses has its call aborted.
-const QUEUED_BYTES_MAX: usize = 4 << 20;
-
-/// The message of a call whose client sends requests much faster than they can be answered.
-pub(crate) const QUEUE_FULL_MESSAGE: &str =
-    "too many messages are queued on this stream; the client must read its responses";
+/// The number of calls of closed connections that one iteration releases. The input of an iteration starts fewer.
+const CLOSED_CALLS_MAX: usize = 16 << 10;
 
 /// The components that hold something for open calls. Each of them has private state, and none of them calls
 /// another.
@@ -47,6 +43,10 @@ pub(crate) struct OpenCalls {
     pub leader_check: LeaderCheck,
     /// `None` if the member has no audit log.
     pub auditor: Option<Box<Auditor>>,
+    /// The connections that have closed and still have calls, oldest first.
+    closing: VecDeque<ConnId>,
+    /// The number of those calls that this iteration may still release.
+    releases_left: usize,
 }
 
 impl OpenCalls {
@@ -58,6 +58,8 @@ impl OpenCalls {
             forwarder: None,
             leader_check: LeaderCheck::default(),
             auditor: None,
+            closing: VecDeque::new(),
+            releases_left: CLOSED_CALLS_MAX,
         }
     }
 
@@ -153,39 +155,75 @@ impl OpenCalls {
         self.calls.select(select).into_iter().for_each(|call_key| self.end(call_key, &status));
     }
 
-    /// Removes a closed connection and releases all of its calls.
+    /// Removes a closed connection and releases all of its calls. If they are very many, later iterations continue that.
     pub(crate) fn close(&mut self, conn: ConnId) {
-        self.connections.remove(conn);
-        if let Some(auditor) = &mut self.auditor {
-            auditor.on_closed(conn);
+        self.connections.on_closed(conn);
+        if !self.release_calls_of(conn) {
+            self.closing.push_back(conn);
         }
-        self.calls.calls_of(conn).into_iter().for_each(|call_key| self.release(call_key));
+    }
+
+    /// Gives a new iteration its budget for releasing calls and watchers, and continues with those that have ended.
+    #[inline]
+    pub(crate) fn continue_closing(&mut self) {
+        self.watches.continue_closing();
+        self.releases_left = CLOSED_CALLS_MAX;
+        while let Some(&conn) = self.closing.front()
+            && self.release_calls_of(conn)
+        {
+            self.closing.pop_front();
+        }
+    }
+
+    /// Returns whether [`OpenCalls::continue_closing`] has anything to release.
+    #[inline]
+    pub(crate) fn is_closing(&self) -> bool {
+        !self.closing.is_empty() || self.watches.is_closing()
+    }
+
+    /// Releases the calls of a closed connection, and then removes it. Returns `false` if the budget ran out first.
+    fn release_calls_of(&mut self, conn: ConnId) -> bool {
+        let Some(mut connection) = self.connections.take(conn) else { return true };
+        let is_done =
+            connection.server.http2().is_none_or(|server| server.cancel_calls(&mut self.releases_left));
+        while let Some(call) = connection.server.poll_cancelled() {
+            self.release(CallKey { conn, call });
+        }
+        self.connections.put_back(conn, connection);
+        if is_done {
+            self.connections.remove(conn);
+            if let Some(auditor) = &mut self.auditor {
+                auditor.on_closed(conn);
+            }
+            self.calls.calls_of(conn).into_iter().for_each(|call_key| self.release(call_key));
+        }
+        is_done
     }
 
     /// Charges the memory that the state and the audit record of a call hold to its connection.
     pub(crate) fn charge(&self, call_key: CallKey, server: &mut Transport) {
-        let (bytes, is_working_memory) = match self.calls.get(call_key) {
+        let bytes = match self.calls.get(call_key) {
             Some(CallState::Held(request) | CallState::Suspended(request) | CallState::Ready(request)) => {
-                (request.message.len(), false)
+                request.message.len()
             }
-            Some(CallState::Password(request)) => (request.memory_bytes(), false),
-            Some(CallState::Scanning { scan, .. }) => (scan.held_bytes(), true),
-            Some(CallState::Responding(response)) => (response.held_bytes(), response.is_snapshot()),
+            Some(CallState::Password(request)) => request.memory_bytes(),
+            Some(CallState::Scanning { scan, .. }) => scan.held_bytes(),
+            Some(CallState::Responding(response)) => response.held_bytes(),
             Some(CallState::AwaitingAuth(stream)) => {
-                (stream.credentials.memory_bytes() + stream.messages.bytes(), false)
+                stream.credentials.memory_bytes() + stream.messages.bytes()
             }
-            Some(CallState::Watch(call)) => (self.watches.retained_bytes(call), false),
-            Some(CallState::KeepAlive(call)) => (call.retained_bytes(), false),
+            Some(CallState::Watch(call)) => self.watches.retained_bytes(call),
+            Some(CallState::KeepAlive(call)) => call.retained_bytes(),
             // The steps of the task are charged as local calls.
-            Some(CallState::Concurrency { request_bytes, .. }) => (*request_bytes, true),
+            Some(CallState::Concurrency { request_bytes, .. }) => *request_bytes,
             Some(CallState::Forwarded(call)) => {
-                self.forwarder.as_ref().map_or((0, false), |forwarder| forwarder.charge_of(*call))
+                self.forwarder.as_ref().map_or(0, |forwarder| forwarder.charge_of(*call))
             }
             // The fixed cost of a stream covers these.
-            Some(CallState::AwaitingReclaim(_) | CallState::HealthWatch(_)) | None => (0, false),
+            Some(CallState::AwaitingReclaim(_) | CallState::HealthWatch(_)) | None => 0,
         };
         let audit_bytes = self.auditor.as_ref().map_or(0, |auditor| auditor.memory_bytes(call_key));
-        server.charge(call_key.call, bytes + audit_bytes, is_working_memory);
+        server.charge(call_key.call, bytes + audit_bytes);
     }
 
     /// Charges the response of a partly applied write to its call. If the call has ended, for example because
@@ -193,19 +231,23 @@ impl OpenCalls {
     pub(crate) fn charge_partial_response(&mut self, replica: &mut Replica) {
         let Some((call, bytes)) = replica.writes_mut().partial_response() else { return };
         let Some(&Wait::Outcome(call_key, _)) = self.calls.find_wait(call) else { return };
-        self.with_call(call_key, |_, server| server.charge(call_key.call, bytes, true));
+        self.with_call(call_key, |_, server| server.charge(call_key.call, bytes));
         self.balance_memory();
         if self.with_call(call_key, |_, _| ()).is_none() {
             replica.writes_mut().drop_partial_response();
         }
     }
 
-    /// Frees memory until the total is within the limit or another thread must act, and grants the credit
-    /// that has become free. No connection may be in use.
+    /// Frees memory until the total is within the limit, another thread must act, or this iteration has ended enough
+    /// calls. No connection may be in use.
     #[inline]
     pub(crate) fn balance_memory(&mut self) {
-        while let Some((conn, connection)) = self.connections.balance_memory() {
-            self.restore(conn, connection);
+        while let Some(victims) = self.connections.choose_victims() {
+            for conn in victims {
+                let mut connection = self.connections.take(conn).expect("a victim is in the table");
+                self.connections.admission_mut().shrink(conn, &mut connection);
+                self.restore(conn, connection);
+            }
         }
     }
 
@@ -213,10 +255,6 @@ impl OpenCalls {
     pub(crate) fn apply(&mut self, call_key: CallKey, action: StreamAction, server: &mut Transport) {
         match action {
             StreamAction::Nothing => {}
-            StreamAction::Message(_) if server.queued(call_key.call) > QUEUED_BYTES_MAX => {
-                self.release(call_key);
-                server.abort(call_key.call, &Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE));
-            }
             StreamAction::Message(message) => {
                 server.send_message(call_key.call, |out| out.extend_from_slice(&message));
             }
@@ -360,8 +398,8 @@ impl OpenCalls {
         let earlier = server.timings(id).map_or_else(CallTimings::default, |stages| *stages);
         let started = CallTimings { responded: earlier.responded.or(Some(now)), slowed_by: None, ..earlier };
         let (status, timings) = match response {
-            ForwardedResponse::Charge { change, is_working_memory } => {
-                self.forwarder().on_charge(call, change, is_working_memory);
+            ForwardedResponse::Charge(change) => {
+                self.forwarder().on_charge(call, change);
                 return self.charge(call_key, server);
             }
             ForwardedResponse::Begin(len) => {

@@ -183,35 +183,33 @@ impl Reads {
         self.pins.oldest().into_iter().chain(open.watches.oldest_revision(now)).min()
     }
 
-    /// Fails every streamed response that has made no progress for [`STALL_TIMEOUT`], or for
-    /// [`URGENT_STALL_TIMEOUT`] if it holds up the reclaim of an urgent compaction.
+    /// Fails every streamed response whose client has read nothing for [`STALL_TIMEOUT`], or for
+    /// [`URGENT_STALL_TIMEOUT`] if it holds up the reclaim of an urgent compaction. A wait for the server does not count.
     fn abort_stalled_responses(&self, now: Instant, open: &mut OpenCalls) {
+        if let Some(forwarder) = &mut open.forwarder {
+            forwarder.report_progress(|CallKey { conn, call }| {
+                open.connections.server(conn)?.blocked_position(call)
+            });
+        }
         if open.calls.responding() == 0 {
             return;
         }
-        let stalled = open.calls.select(|state| match state {
-            CallState::Responding(streamed) => streamed.is_stalled(now, STALL_TIMEOUT),
-            _ => false,
-        });
-        for call_key in stalled {
-            let text = "etcdserver: response aborted because the client read none of it for one minute";
-            open.end(call_key, &Status::new(Code::DeadlineExceeded, text));
-        }
-        let Some(urgent) = self.urgent_compaction else { return };
-        let in_the_way = open.calls.select(|state| match state {
-            CallState::Responding(streamed) => {
-                streamed.pinned_revision() < urgent && streamed.is_stalled(now, URGENT_STALL_TIMEOUT)
-            }
-            _ => false,
-        });
-        for call_key in in_the_way {
-            // In so short a time, a response may also have been waiting for this member's disk or CPU.
+        for call_key in open.calls.select(|state| matches!(state, CallState::Responding(_))) {
             let server = open.connections.server(call_key.conn);
-            if server.is_some_and(|server| server.is_blocked_by_client(call_key.call)) {
-                let text = "etcdserver: response aborted because the client stopped reading it, \
-                            and the space of its compacted revision is needed";
-                open.end(call_key, &Status::new(Code::DeadlineExceeded, text));
-            }
+            let position = server.and_then(|server| server.blocked_position(call_key.call));
+            let Some(CallState::Responding(response)) = open.calls.get_mut(call_key) else { continue };
+            let stalled_time = response.stalled_time(now, position);
+            let is_in_the_way =
+                self.urgent_compaction.is_some_and(|urgent| response.pinned_revision() < urgent);
+            let text = if stalled_time >= STALL_TIMEOUT {
+                "etcdserver: response aborted because the client read none of it for one minute"
+            } else if stalled_time >= URGENT_STALL_TIMEOUT && is_in_the_way {
+                "etcdserver: response aborted because the client stopped reading it, \
+                 and the space of its compacted revision is needed"
+            } else {
+                continue;
+            };
+            open.end(call_key, &Status::new(Code::DeadlineExceeded, text));
         }
     }
 }
@@ -245,19 +243,21 @@ mod tests {
     }
 
     #[test]
-    fn response_that_makes_no_progress_loses_its_pin() {
+    fn response_that_is_not_read_loses_its_pin() {
         let (now, mut reads) = (Instant::now(), Reads::default());
         let (mut open, mut responder) =
             (OpenCalls::new(&testing::config(now)), Responder::new(reads.pins().clone()));
         let (call_key, mut call) = testing::open_call(&mut open, now, 1);
         let reply = Reply::Response(Response::Compact { revision: Revision(7) });
         open.with_call(call_key, |open, server| {
+            server.send_message(call_key.call, |out| out.resize(net::grpc::local::UNREAD_BYTES_MAX, 0));
             responder.reply(call_key, reply, open, server, &NoStore::new())
         });
         for time in [Duration::ZERO, STALL_TIMEOUT - STALL_CHECK_INTERVAL] {
             assert_eq!(reads.oldest_pin(now + time, &mut open), Some(Revision(7)));
         }
         assert_eq!(reads.oldest_pin(now + STALL_TIMEOUT, &mut open), None);
+        assert!(testing::response(&mut call).unwrap().is_ok());
         assert_eq!(testing::response(&mut call).unwrap().unwrap_err().code, Code::DeadlineExceeded);
     }
 }

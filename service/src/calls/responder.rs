@@ -1,16 +1,13 @@
 //! Sends responses, and decides when streamed responses and watch streams may produce output.
 //!
-//! A small response is written to its connection at once. Every other one becomes a [`StreamedResponse`]. The
-//! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work:
-//! it runs as soon as the call is writable. Most calls need no more. Everything after that is bulk work, or
-//! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task, in which
-//! the clients take turns.
+//! A small response is handed to its connection at once. Every other one becomes a [`StreamedResponse`]. The
+//! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work.
+//! Most calls need no more. Everything after that is bulk work, or maintenance if the call is a snapshot.
 //!
-//! The calls of a slow connection also wait in line for its room. Whenever there is room, foreground work overtakes
-//! all other calls in that line but the first, so it cannot stop a watch, a list or a snapshot. Only the tiny responses
-//! that `can_send_unchunked` always admits bypass the line.
+//! The thread chooses a connection, and the connection chooses a call. A connection that has room waits in the queue
+//! for the kind of work that its next call needs, and the clients take turns there. Foreground work runs at once if
+//! nothing waits for it.
 
-use std::collections::VecDeque;
 use std::time::Instant;
 
 use engine::mvcc::history::prefetch::Prefetch;
@@ -19,16 +16,17 @@ use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
 use engine::types::Revision;
-use net::grpc::{self, Status};
+use net::grpc::Status;
+use net::h2::TURN_BYTES;
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
 
 use crate::calls::lifecycle::OpenCalls;
 use crate::calls::pins::{self, Pins};
 use crate::calls::response::{ResponseBody, StoreRecords, StreamedResponse};
 use crate::calls::table::{CallState, Calls};
-use crate::connections::Transport;
 use crate::connections::turn::{Output, SYSTEM_CALL_BYTES, SendState, TURN_UNITS, Turn, TurnEnd};
-use crate::ids::{CallKey, ConnId};
+use crate::connections::{Connection, Transport};
+use crate::ids::{CallKey, ClientId, ConnId};
 use crate::limits::fair_queue::FairQueue;
 use crate::rpc::encoder::Encoder;
 use crate::rpc::header::HeaderIds;
@@ -40,19 +38,57 @@ const TASKS: [Task; 3] = [Task::Send, Task::Stream, Task::ClientSnapshot];
 /// The output side of the calls of one thread.
 #[derive(Debug)]
 pub(crate) struct Responder {
-    /// The calls that wait for a turn, in one queue for each of [`TASKS`]. Some of them may have ended.
-    queues: [FairQueue<CallKey>; TASKS.len()],
-    /// The calls of the connection being filled that take their turns after its foreground work.
-    deferred: VecDeque<grpc::CallId>,
+    /// One queue for each of [`TASKS`].
+    queues: [Queue; TASKS.len()],
     pins: Pins,
     /// Reusable buffer for encoding responses.
     scratch: Vec<u8>,
 }
 
+/// The connections that wait for a turn in one task. Some of them may have closed.
+#[derive(Debug, Default)]
+struct Queue {
+    waiters: FairQueue<Waiter>,
+    /// The sum of [`Waiter::call_count`].
+    call_count: usize,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    conn: ConnId,
+    /// The number of calls that waited on the connection when it joined the queue.
+    call_count: usize,
+    /// The output that its socket could not take earlier, in bytes.
+    unsent_bytes: usize,
+}
+
+impl Queue {
+    /// Adds a connection, unless it is in a queue already.
+    fn push(&mut self, client: ClientId, conn: ConnId, connection: &mut Connection, unsent_bytes: usize) {
+        if connection.awaits_output_turn {
+            return;
+        }
+        connection.awaits_output_turn = true;
+        let call_count = connection.server.waiting_count().max(1);
+        self.call_count += call_count;
+        self.waiters.push(client, Waiter { conn, call_count, unsent_bytes });
+    }
+
+    fn pop(&mut self) -> Option<Waiter> {
+        let waiter = self.waiters.pop()?;
+        self.call_count -= waiter.call_count;
+        Some(waiter)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.waiters.is_empty()
+    }
+}
+
 impl Responder {
     /// Creates a responder whose streamed responses pin their revisions in `pins`.
     pub(crate) fn new(pins: Pins) -> Responder {
-        Responder { queues: Default::default(), deferred: VecDeque::new(), pins, scratch: Vec::new() }
+        Responder { queues: Default::default(), pins, scratch: Vec::new() }
     }
 
     /// Sends `reply` to a call that has no state, or starts a streamed response for it.
@@ -149,24 +185,43 @@ impl Responder {
     }
 
     /// Continues a streamed response or a watch stream whose data has been loaded.
-    pub(crate) fn on_loaded(now: Instant, call_key: CallKey, open: &mut OpenCalls) {
-        open.with_call(call_key, |open, server| {
+    pub(crate) fn on_loaded(
+        &mut self,
+        now: Instant,
+        call_key: CallKey,
+        open: &mut OpenCalls,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        let continued = open.with_call(call_key, |open, server| {
             if let Some(CallState::Responding(response)) = open.calls.get_mut(call_key)
                 && let Some(stages) = server.timings(call_key.call)
             {
                 response.end_load(now, stages);
             }
-            if let Some((state, _)) = send_state(&mut open.calls, call_key) {
-                state.is_loading = false;
-            }
             server.want_writable(call_key.call);
+            let Some((state, task)) = send_state(&mut open.calls, call_key) else { return Ok(()) };
+            state.is_loading = false;
+            let Some(turn) = state.unused_turn else { return Ok(()) };
+            self.run_turn(call_key, task, turn, open, server, store).map(drop)
         });
+        open.balance_memory();
+        continued.unwrap_or(Ok(()))
+    }
+
+    /// Queues a connection whose socket was full and has become writable. Many sockets can do so at once, and sending
+    /// to all of them would delay every other request, so that is bulk work.
+    pub(crate) fn on_socket_writable(&mut self, conn: ConnId, open: &mut OpenCalls) {
+        let client = open.connections.client(conn).unwrap_or_default();
+        let Some(mut connection) = open.connections.take(conn) else { return };
+        let unsent_bytes = connection.server.http2().map_or(0, |server| server.output_len());
+        self.queue(Task::Stream).push(client, conn, &mut connection, unsent_bytes);
+        open.connections.put_back(conn, connection);
     }
 
     /// Tells the scheduler how many calls wait for a turn.
     pub(crate) fn report_backlog(&self, scheduler: &mut Scheduler) {
         for (task, queue) in TASKS.into_iter().zip(&self.queues) {
-            scheduler.set_waiting_calls(task, queue.len());
+            scheduler.set_waiting_calls(task, queue.call_count);
         }
     }
 
@@ -178,7 +233,7 @@ impl Responder {
             .any(|(task, queue)| !queue.is_empty() && scheduler.grant(task).0 > 0)
     }
 
-    /// Produces the output of local and forwarded calls, and gives turns to the waiting calls until the
+    /// Produces the output of local and forwarded calls, and gives turns to the waiting connections until the
     /// scheduler's grants are used up.
     pub(crate) fn run(&mut self, open: &mut OpenCalls, store: &mut impl ReadStore) -> Result<(), Fatal> {
         while let Some(conn) = open.connections.poll_dirty_local() {
@@ -187,26 +242,22 @@ impl Responder {
         for task in TASKS {
             while !self.queue(task).is_empty()
                 && store.scheduler().grant(task).0 > 0
-                && let Some(call_key) = self.queue(task).pop()
+                && let Some(Waiter { conn, unsent_bytes, .. }) = self.queue(task).pop()
             {
-                let Some((state, _)) = send_state(&mut open.calls, call_key) else { continue };
-                assert!(
-                    std::mem::take(&mut state.is_queued),
-                    "{call_key:?} was in a queue without knowing it"
-                );
-                state.has_turn = true;
-                let filled = open.with_call(call_key, |open, server| {
-                    server.want_writable(call_key.call);
-                    self.fill_writable(call_key.conn, open, server, store)
-                });
-                filled.transpose()?;
+                let Some(mut connection) = open.connections.take(conn) else { continue };
+                assert!(connection.awaits_output_turn, "{conn:?} was in a queue without knowing it");
+                connection.awaits_output_turn = false;
+                let filled = self.fill_writable(conn, &mut connection, Some(task), open, store);
+                store.scheduler().charge_bytes(task, unsent_bytes);
+                open.restore(conn, connection);
+                filled?;
                 open.balance_memory();
             }
         }
         Ok(())
     }
 
-    /// Gives a turn to each writable call of a connection that may have one now, and queues the others.
+    /// Produces the output of a connection that need not wait, and queues the connection if it has more.
     #[inline]
     pub(crate) fn fill_connection(
         &mut self,
@@ -215,57 +266,49 @@ impl Responder {
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let Some(mut connection) = open.connections.take(conn) else { return Ok(()) };
-        let outcome = self.fill_writable(conn, open, &mut connection.server, store);
+        let outcome = self.fill_writable(conn, &mut connection, None, open, store);
         open.connections.put_back(conn, connection);
         open.balance_memory();
         outcome
     }
 
+    /// Gives turns to the calls of a connection in its own order, until it has no room or must wait for the thread. If the
+    /// connection has just left the queue of a task, it may use a quantum of that `granted_task`.
+    #[inline]
     fn fill_writable(
         &mut self,
         conn: ConnId,
+        connection: &mut Connection,
+        granted_task: Option<Task>,
         open: &mut OpenCalls,
-        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let (mut resumed, mut is_first_bulk_call) = (None, true);
-        loop {
-            let Some((call, window)) = server.poll_writable() else {
-                resumed = self.deferred.pop_front();
-                let Some(call) = resumed else { return Ok(()) };
-                server.want_writable(call);
-                continue;
-            };
+        let mut units_left = QUANTUM;
+        while let Some(call) = connection.server.peek_writable() {
             let call_key = CallKey { conn, call };
-            let is_first_in_line = self.queue(Task::Send).is_empty();
-            let Some((state, task)) = send_state(&mut open.calls, call_key) else {
-                if let Some((forwarder, forwarded)) = open.forwarded(call_key) {
-                    forwarder.grant_credit(forwarded);
-                }
+            let Some((SendState { is_loading: false, .. }, task)) = send_state(&mut open.calls, call_key)
+            else {
+                connection.server.poll_writable();
+                wake_producer(call_key, open);
                 continue;
             };
-            if state.is_queued || state.is_loading {
-                continue;
-            }
-            let has_bulk_turn = state.has_turn && task != Task::Send;
-            if has_bulk_turn && !std::mem::take(&mut is_first_bulk_call) && resumed != Some(call) {
-                self.deferred.push_back(call);
-                continue;
-            }
+            let is_granted = granted_task == Some(task) && units_left > 0;
+            let may_run = is_granted || task == Task::Send && self.queue(task).is_empty();
             let steps = store.scheduler().grant(task).0.min(QUANTUM / task.step_units());
-            let has_turn = std::mem::take(&mut state.has_turn);
-            if steps > 0 && (has_turn || task == Task::Send && is_first_in_line) {
-                let capacity = window.min((steps * task.step_units()) as usize * BYTES_PER_UNIT);
-                self.run_turn(call_key, task, Turn { budget: Budget(steps), capacity }, open, server, store)?;
-            } else {
-                state.is_queued = true;
-                let push = if state.is_owed_turn { FairQueue::push_first } else { FairQueue::push };
-                push(self.queue(task), server.client(call), call_key);
+            if !may_run || steps == 0 {
+                self.queue(task).push(connection.server.client(call), conn, connection, 0);
+                break;
             }
+            let (_, room) = connection.server.poll_writable().expect("the call has kept its turn");
+            let capacity = room.min((steps * task.step_units()) as usize * BYTES_PER_UNIT);
+            let turn = Turn { budget: Budget(steps), capacity };
+            let units = self.run_turn(call_key, task, turn, open, &mut connection.server, store)?;
+            units_left = units_left.saturating_sub(units);
         }
+        Ok(())
     }
 
-    /// Lets a call produce output within the limits of `turn`, and charges `task` for it.
+    /// Lets a call produce output within the limits of `turn`, charges `task` for it, and returns the units of work.
     fn run_turn(
         &mut self,
         call_key: CallKey,
@@ -274,7 +317,7 @@ impl Responder {
         open: &mut OpenCalls,
         server: &mut Transport,
         store: &mut impl ReadStore,
-    ) -> Result<(), Fatal> {
+    ) -> Result<u32, Fatal> {
         let (granted, before) = (turn.budget.0, server.output_position());
         let needs_send = server.http2().is_none_or(|server| server.output_len() == 0);
         let out = &mut Output { server, call: call_key.call, turn: &mut turn, scratch: &mut self.scratch };
@@ -316,18 +359,23 @@ impl Responder {
         let produced = server.output_position() - before;
         let overhead = if needs_send { SYSTEM_CALL_BYTES } else { TURN_UNITS as usize * BYTES_PER_UNIT };
         let (steps, bytes) = (granted - turn.budget.0, produced + loaded_bytes + overhead);
-        store.scheduler().charge(task, steps);
-        store.scheduler().charge_bytes(task, bytes);
+        // A turn that continues after a load may exceed the grant of the current iteration.
+        let granted_steps = steps.min(store.scheduler().grant(task).0);
+        let excess_bytes = ((steps - granted_steps) * task.step_units()) as usize * BYTES_PER_UNIT;
+        store.scheduler().charge(task, granted_steps);
+        store.scheduler().charge_bytes(task, bytes + excess_bytes);
+        let units = steps + (bytes / BYTES_PER_UNIT) as u32;
         if let Some((state, _)) = send_state(&mut open.calls, call_key) {
             state.is_loading = matches!(end, TurnEnd::Miss(_));
-            state.is_owed_turn = loaded_bytes > 0 && steps == 0 && produced == 0 && !state.is_owed_turn;
-            let used = state.used.saturating_add(steps + (bytes / BYTES_PER_UNIT) as u32);
-            state.used = if matches!(end, TurnEnd::Drained) { 0 } else { used };
+            // A turn is continued only once. By then the connection may have no room, so it produces little.
+            let is_unused = loaded_bytes > 0 && steps == 0 && produced == 0 && state.unused_turn.is_none();
+            state.unused_turn = is_unused.then_some(Turn { capacity: turn.capacity.min(TURN_BYTES), ..turn });
+            state.used = if matches!(end, TurnEnd::Drained) { 0 } else { state.used.saturating_add(units) };
         }
-        Ok(())
+        Ok(units)
     }
 
-    fn queue(&mut self, task: Task) -> &mut FairQueue<CallKey> {
+    fn queue(&mut self, task: Task) -> &mut Queue {
         &mut self.queues[TASKS.iter().position(|other| *other == task).expect("the task produces output")]
     }
 
@@ -350,6 +398,15 @@ fn send_state(calls: &mut Calls, call_key: CallKey) -> Option<(&mut SendState, T
         _ => Task::Stream,
     };
     Some((state, task))
+}
+
+/// Passes the turn of a call on to the other thread or the task that produces its output, if there is one.
+fn wake_producer(call_key: CallKey, open: &mut OpenCalls) {
+    if let Some((forwarder, forwarded)) = open.forwarded(call_key) {
+        forwarder.grant_credit(forwarded);
+    } else if let Some(CallState::Concurrency { guard, .. }) = open.calls.get(call_key) {
+        guard.set_writable(true);
+    }
 }
 
 /// Starts loading the records that a call will need after the one that it has missed, so that their disk reads
@@ -401,7 +458,10 @@ mod tests {
             open.with_call(call_key, |open, server| responder.reply(call_key, reply, open, server, &store));
         }
         responder.run(&mut open, &mut store).unwrap();
-        assert_eq!((responder.queue(Task::Send).len(), responder.queue(Task::Send).client_count()), (3, 2));
+        assert_eq!(
+            (responder.queue(Task::Send).call_count, responder.queue(Task::Send).waiters.client_count()),
+            (3, 2)
+        );
         assert_eq!((pins.count(), responder.can_run(store.scheduler())), (3, false));
         open.end(calls[1].0, &Status::OK);
         store.scheduler().begin(now, 0);

@@ -39,10 +39,8 @@ pub(crate) struct StreamedResponse {
     pin: Pin,
     /// Whether the last turn has ended because a record was not in memory.
     has_missed_record: bool,
-    /// Whether any bytes have been sent since the last stall check.
-    made_progress: bool,
-    /// Time of the last stall check that found progress.
-    progress_seen_at: Option<Instant>,
+    /// The position at which the client held up the response at the last check, and when that was first seen.
+    blocked: Option<(u64, Instant)>,
     /// The time since which the response of a unary call has been waiting for the disk.
     loading_since: Option<Instant>,
 }
@@ -67,8 +65,7 @@ impl StreamedResponse {
             send: SendState::default(),
             pin,
             has_missed_record: false,
-            made_progress: true,
-            progress_seen_at: None,
+            blocked: None,
             loading_since: None,
         }
     }
@@ -100,12 +97,13 @@ impl StreamedResponse {
         !matches!(&self.body, ResponseBody::Message(encoder) if !encoder.is_scanning())
     }
 
-    /// Returns whether nothing has been sent for `timeout`, as far as the calls of this method have seen.
-    pub(crate) fn is_stalled(&mut self, now: Instant, timeout: Duration) -> bool {
-        if std::mem::take(&mut self.made_progress) {
-            self.progress_seen_at = Some(now);
+    /// Returns for how long the client has read nothing, as far as the calls of this method have seen. `position` is the
+    /// call's [`blocked_position`](net::grpc::Server::blocked_position).
+    pub(crate) fn stalled_time(&mut self, now: Instant, position: Option<u64>) -> Duration {
+        if self.blocked.map(|(seen, _)| seen) != position {
+            self.blocked = position.map(|position| (position, now));
         }
-        self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= timeout)
+        self.blocked.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since))
     }
 
     /// Records that the response waits for the disk. Unlike a wait for the client, that counts as the server's time.
@@ -143,7 +141,6 @@ impl StreamedResponse {
         leader_check: &LeaderCheck,
         store: &impl ReadStore,
     ) -> TurnEnd {
-        let before = out.server.output_position();
         self.has_missed_record = false;
         let filled = match &mut self.body {
             ResponseBody::Message(encoder) => fill_message(encoder, &mut self.has_missed_record, out, store),
@@ -153,7 +150,6 @@ impl StreamedResponse {
                 .map_or(Ok(()), |encoder| fill_message(encoder, &mut self.has_missed_record, out, store))
                 .and_then(|()| begin_chunk(chunks, *ids, message, out, leader_check, store)),
         };
-        self.made_progress |= out.server.output_position() > before;
         filled.err().unwrap_or(TurnEnd::Finished(Status::OK))
     }
 }

@@ -16,7 +16,7 @@ use engine::replica::{Fatal, ReadStart};
 use net::grpc::{Code, Status};
 
 use crate::authn::{Authenticator, AuthnResult, Credentials};
-use crate::calls::lifecycle::{OpenCalls, QUEUE_FULL_MESSAGE};
+use crate::calls::lifecycle::OpenCalls;
 use crate::calls::table::{CallState, StreamAwaitingAuth, Wait};
 use crate::config::Config;
 use crate::connections::Transport;
@@ -29,6 +29,10 @@ use crate::rpc::lease::keep_alive::{KeepAlive, Next};
 use crate::rpc::lease::shorten_keep_alive;
 use crate::rpc::{StreamAction, replica_of, work};
 use crate::watch;
+
+/// The message of a call whose client sends requests much faster than they can be answered.
+const QUEUE_FULL_MESSAGE: &str =
+    "too many messages are queued on this stream; the client must read its responses";
 
 /// One step of a call with a request stream, and the components that it needs.
 pub(crate) struct StreamStep<'a, S> {

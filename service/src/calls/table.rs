@@ -60,7 +60,7 @@ pub(crate) enum CallState {
     /// An open `Health/Watch` call.
     HealthWatch(HealthWatch),
     /// A task of the event loop serves a Lock or Election call. Dropping the guard cancels the task.
-    Concurrency { request_bytes: usize, _guard: CancelGuard },
+    Concurrency { request_bytes: usize, guard: CancelGuard },
     /// The replica thread serves the call.
     Forwarded(ForwardedCall),
 }

@@ -3,15 +3,17 @@
 use core::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use net::grpc::CallId;
+use net::grpc::stats::Resource;
 use net::usage::ClientInfo;
 use slotmap::SlotMap;
 
 use super::transport::Transport;
 use crate::authn::{Caller, Credentials};
 use crate::ids::{ClientId, Key, Source};
+use crate::limits::cpu::InputTurn;
 
 /// The state of one HTTP/2 connection, one local call or one frontend thread.
 #[derive(Debug)]
@@ -33,6 +35,8 @@ pub(crate) struct Connection {
     /// Whether the connection has opened a `LeaseKeepAlive` stream.
     pub renews_leases: bool,
     pub(super) share: Share,
+    /// Whether the connection is in a queue of the `Responder`.
+    pub awaits_output_turn: bool,
     /// Whether the connection is in a list of those that may have output.
     pub(super) is_dirty: bool,
     /// The address of the client, if that is known.
@@ -51,113 +55,30 @@ pub(super) struct Share {
     pub client: Option<Key>,
     /// The bytes of memory that are charged.
     pub memory_bytes: usize,
-    /// Whether the transport used credit when it was last accounted.
-    pub uses_credit: bool,
-    /// The reservations that count against the pool, in bytes. Those of a stalled connection do not.
-    pub reserved_bytes: usize,
-    /// The part of the connection's reservations that was borrowed instead of taken from the pool, in bytes.
-    pub borrowed_bytes: usize,
-    /// The borrowed bytes that count against the limits on borrowing. Those of a stalled connection do not.
-    pub counted_borrowed_bytes: usize,
-    /// The amount of reservations at which the connection was last found to have enough.
-    pub reserved_bytes_max: usize,
-    /// While the input is paused, the units of work that its turn should have at most, and otherwise 0.
-    pub wanted_units: i64,
-    /// The units of a turn that has been given and not been used.
-    pub turn_units: i64,
-    /// Whether the current input is charged to the allowance for lease renewals.
-    pub is_renewing: bool,
-    /// Whether the connection is in the queue for credit.
-    pub is_credit_queued: bool,
-    /// Whether the input is not read until the connection has been granted credit.
-    pub awaits_credit: bool,
-    /// The number of connections that had stalled on this thread when this one joined the queue for credit.
-    pub stalls_when_queued: u64,
-    pub upload: Upload,
-    pub deadlock: Deadlock,
-    /// The connection's part of the backlog of its client, in bytes.
-    pub backlog_bytes: usize,
-    pub backlog_wait: BacklogWait,
-    /// Whether the connection is in the queue of those that wait for a backlog to shrink.
-    pub is_backlog_queued: bool,
-    /// Whether the connection was evicted to free memory, and only waits to be closed.
-    pub is_evicted: bool,
+    /// The connection's part of its client's unanswered writes, in bytes.
+    pub unanswered_bytes: usize,
+    pub input: Input,
+    /// The resource for which the current input has had to wait.
+    pub slowed_by: Option<Resource>,
+    /// The last time at which input was handled.
+    pub active_at: Option<Instant>,
+    /// Whether this is a local call whose large response waits to be built.
+    pub awaits_memory: bool,
+    /// Whether the connection has been evicted or closed, and is no longer charged for memory.
+    pub is_released: bool,
 }
 
-/// The progress of the requests for which a connection has been granted credit.
-#[derive(Debug, Default)]
-pub(super) struct Upload {
-    pub state: UploadState,
-    /// The connection's total of received bytes when the state was last set.
-    pub received_bytes: u64,
-    /// The time after which the progress is next checked, if that is shorter than usual.
-    pub short_period: Option<Duration>,
-    /// Whether the connection has been too slow for a whole period since it last sent all of its granted data.
-    pub is_slow: bool,
-    /// Whether the connection is in the list of those whose progress is checked.
-    pub is_listed: bool,
-}
-
+/// Whether a connection is read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum UploadState {
-    /// No granted data is missing.
+pub(super) enum Input {
     #[default]
-    Idle,
-    /// Granted data is missing, and its progress is measured from this time.
-    Receiving(Instant),
-    /// Granted data is missing, and arrives too slowly or not at all.
-    Stalled,
-}
-
-/// The evidence that the waiting requests of a connection hold up those that have credit.
-#[derive(Debug, Default)]
-pub(super) struct Deadlock {
-    pub remedy: Remedy,
-    /// The connection's received bytes and granted bytes when it was last accounted.
-    pub progress: (u64, usize),
-    /// A time since which they have not changed.
-    pub quiet_since: Option<Instant>,
-    /// The number of PINGs that have been sent since then.
-    pub probe_count: u8,
-    /// Whether a check of the connection is scheduled.
-    pub is_listed: bool,
-}
-
-/// The treatment of a request for which the pool has no credit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Remedy {
-    #[default]
-    Wait,
-    /// It borrows its reservation if it can, and otherwise waits.
-    Borrow,
-    BorrowOrRefuse,
-}
-
-/// Whether the input of a connection waits for the backlog of its client to shrink.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum BacklogWait {
-    #[default]
-    NotWaiting,
-    Waiting,
-    /// It has waited, and its next input is read in any case.
-    HasTurn,
-}
-
-impl Share {
-    /// Returns whether the connection has stopped sending the requests for which it has credit.
-    pub(super) fn is_stalled(&self) -> bool {
-        self.upload.state == UploadState::Stalled
-    }
-
-    /// Returns whether the connection's input must wait.
-    pub(super) fn is_blocked(&self) -> bool {
-        self.wanted_units > 0 || self.awaits_credit || self.backlog_wait == BacklogWait::Waiting
-    }
-
-    /// Returns whether the connection has a place in a queue, or a turn, that belongs to its current client.
-    pub(super) fn is_queued(&self) -> bool {
-        self.wanted_units > 0 || self.turn_units > 0 || self.is_credit_queued || self.is_backlog_queued
-    }
+    Open,
+    /// Its client has used up its share of the thread.
+    AwaitsTurn,
+    /// It has been resumed, and has not used this turn yet.
+    HasTurn(InputTurn),
+    /// Memory is short, and its client has many unanswered writes.
+    AwaitsAnswers,
 }
 
 impl Connection {
@@ -171,7 +92,8 @@ impl Connection {
             common_name: None,
             user_label: UserLabel::default(),
             renews_leases: false,
-            share: Share { reserved_bytes_max: usize::MAX, ..Share::default() },
+            share: Share::default(),
+            awaits_output_turn: false,
             is_dirty: false,
             remote,
             base_client: ClientId::at(remote),
@@ -186,9 +108,9 @@ impl Connection {
         self.user_label.only_user.unwrap_or(self.base_client)
     }
 
-    /// Returns whether the input that is being handled had to wait for a turn.
-    pub(crate) fn was_paused(&self) -> bool {
-        self.share.turn_units > 0
+    /// Returns the resource for which the input that is being handled had to wait.
+    pub(crate) fn slowed_by(&self) -> Option<Resource> {
+        self.share.slowed_by
     }
 
     /// Returns the address of a call's client, and the client to which the call belongs if it has no user.

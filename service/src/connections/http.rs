@@ -2,9 +2,11 @@
 //!
 //! The dispatcher only passes these requests to the event loop and writes the responses that it is given.
 
+use std::task::{Context, Poll};
 use std::time::Instant;
 
 use net::grpc;
+use net::h2::Reason;
 use net::hpack::encode::Field;
 
 use super::Connections;
@@ -23,17 +25,6 @@ impl HttpConnection<'_> {
         self.connections.http2(self.conn)?.poll_http_request()
     }
 
-    /// Releases the reservation of a request's body, which would otherwise last until the response begins.
-    pub fn release_credit(&mut self, request: grpc::CallId) {
-        self.update(|server| server.release_credit(request));
-    }
-
-    /// Returns the bytes of a response that wait for the client's flow-control credit, even if it has been
-    /// ended.
-    pub fn queued(&mut self, request: grpc::CallId) -> usize {
-        self.connections.http2(self.conn).map_or(0, |server| server.queued(request))
-    }
-
     /// Starts a response by sending its status and headers.
     pub fn begin_response<'h>(
         &mut self,
@@ -47,12 +38,22 @@ impl HttpConnection<'_> {
         self.update(|server| server.begin_http_response(request, &fields));
     }
 
-    /// Appends to the body of a response. Returns the number of bytes that are now waiting for the client to
-    /// read them, or `None` if the request was cancelled or the connection is closed.
-    pub fn push_body(&mut self, request: grpc::CallId, body: &[u8]) -> Option<usize> {
-        self.update(|server| {
-            server.push_http_body(request, body).then(|| server.queued(request) + server.output_len())
-        })?
+    /// Appends to the body of a response. The caller must wait for [`HttpConnection::poll_writable`] before it appends more.
+    pub fn push_body(&mut self, request: grpc::CallId, part: &[u8]) {
+        self.update(|server| server.push_http_body(request, part));
+    }
+
+    /// Polls until it is the turn of a response. Returns `false` if the request was cancelled or the connection is closed.
+    /// The task is also woken if that happens later.
+    pub fn poll_writable(&mut self, request: grpc::CallId, context: &mut Context<'_>) -> Poll<bool> {
+        self.connections
+            .http2(self.conn)
+            .map_or(Poll::Ready(false), |server| server.poll_http_writable(request, context))
+    }
+
+    /// Breaks off a response that has been evicted to free memory.
+    pub fn reset(&mut self, request: grpc::CallId) {
+        self.update(|server| server.reset_http_request(request, Reason::EnhanceYourCalm));
     }
 
     /// Ends a response.
@@ -60,9 +61,11 @@ impl HttpConnection<'_> {
         self.update(|server| server.end_http_response(request));
     }
 
-    /// Ends a request without a response, and shuts the connection down gracefully.
+    /// Ends a request without a response, and shuts the connection down gracefully. This is the counterpart of
+    /// closing an HTTP/1 connection, and leaves it open whether the request has had an effect.
     pub fn abandon(&mut self, now: Instant, request: grpc::CallId) {
-        self.update(|server| server.abandon_http_request(now, request));
+        self.connections.shutdown(now, self.conn);
+        self.update(|server| server.reset_http_request(request, Reason::Cancel));
     }
 
     fn update<T>(&mut self, change: impl FnOnce(&mut grpc::Server) -> T) -> Option<T> {

@@ -20,10 +20,6 @@ use crate::ids::{ClientId, ConnId, Key, Source};
 /// Maximum number of local calls whose input is handled in one event-loop iteration.
 const CALLS_PER_ITERATION_MAX: usize = 1024;
 
-/// The method of the calls that only carry the charges of an HTTP request, and are never sent. The gateway
-/// does not offer it. Such a call does not delay a shutdown.
-pub(crate) const HTTP_REQUEST_PATH: &str = "/grpc.health.v1.Health/List";
-
 /// The party on whose behalf a local call is made.
 #[derive(Debug)]
 pub enum LocalCaller {

@@ -24,11 +24,11 @@ use storage::seeded;
 use crate::config::Config;
 use crate::forward::{FrontendServer, ResponseBatch};
 use crate::ids::{ClientId, ConnId, Key, Source};
+use crate::limits::cpu::InputTurn;
 pub use admission::Admission;
 pub(crate) use connection::Connection;
-use connection::Table;
+use connection::{Input, Table};
 pub use http::HttpConnection;
-pub(crate) use local::HTTP_REQUEST_PATH;
 pub use local::{Delegation, LocalCaller, LocalCalls};
 pub use member_call::MemberCall;
 pub(crate) use transport::Transport;
@@ -139,12 +139,15 @@ impl Connections {
             LocalCaller::Delegated(delegation) => (delegation.metadata(), delegation),
             LocalCaller::Member => Default::default(),
         };
-        let (delays_shutdown, mut opened) = (!is_member && path != HTTP_REQUEST_PATH, None);
+        let (delays_shutdown, mut opened) = (!is_member, None);
         let key = self.conns.insert_with_key(|key| {
             let (ready, key, len_max) = (self.local.ready_calls(), key.to_u64(), self.grpc.message_len_max);
             let (mut server, call) = LocalServer::open(now, method, metadata, len_max, stats, ready, key);
             self.local.on_opened(key, server.deadline(), delays_shutdown);
             opened = Some(call);
+            if !is_internal {
+                server.delay_large_responses();
+            }
             if let Some(origin) = server.origin() {
                 Rc::make_mut(&mut origin.client).address = source.remote;
             }
@@ -168,6 +171,22 @@ impl Connections {
         Ok((ConnId(key), opened.expect("the slot map has called the closure")))
     }
 
+    /// Registers an HTTP request from `remote`. The result calls no method, but charges the memory and the work of the
+    /// request to its client until it is dropped.
+    pub fn open_http_request(&mut self, remote: Option<SocketAddr>) -> LocalCall {
+        let mut opened = None;
+        self.conns.insert_with_key(|key| {
+            let (server, call) =
+                LocalServer::for_charges(Rc::clone(&self.call_stats), self.local.ready_calls(), key.to_u64());
+            opened = Some(call);
+            let mut connection =
+                Box::new(Connection::new(Transport::Local(server, ClientId::at(remote)), false, remote));
+            self.admission.on_opened(&mut connection);
+            connection
+        });
+        opened.expect("the slot map has called the closure")
+    }
+
     /// Returns the local calls, through which the event loop installs its waker and counts them.
     pub fn local(&self) -> &LocalCalls {
         &self.local
@@ -189,7 +208,7 @@ impl Connections {
         }
         if !common_name.is_empty() {
             connection.base_client = ClientId::named(&common_name);
-            self.admission.update_owner(connection);
+            self.admission.update_owner(conn, connection);
         }
         connection.common_name = self.client_cert_auth.then(|| common_name.into());
     }
@@ -219,9 +238,10 @@ impl Connections {
     /// Returns whether the connection accepts more input now. If it does not, either its pending output must
     /// be sent first, or [`Admission::poll_resumed`] will return it.
     pub fn wants_input(&self, conn: ConnId) -> bool {
-        self.conns
-            .get(conn.0)
-            .is_some_and(|connection| connection.server.wants_input() && !connection.share.is_blocked())
+        self.conns.get(conn.0).is_some_and(|connection| {
+            connection.server.wants_input()
+                && matches!(connection.share.input, Input::Open | Input::HasTurn(_))
+        })
     }
 
     /// Returns the time at which [`Dispatcher::handle_timeout`](crate::Dispatcher::handle_timeout) must next
@@ -251,9 +271,9 @@ impl Connections {
         }
     }
 
-    /// Returns whether a connection may have output to send, or may continue its input.
+    /// Returns whether a connection may have output to send.
     pub(crate) fn has_pending_work(&self) -> bool {
-        !self.dirty.is_empty() || self.local.has_pending_work() || self.admission.has_pending_work()
+        !self.dirty.is_empty() || self.local.has_pending_work()
     }
 
     /// Discards the first `bytes` bytes of the connection's output after they have been written to the
@@ -306,11 +326,11 @@ impl Connections {
     }
 
     /// Returns the client of each HTTP/2 connection and local call, with the bytes that it holds now. It
-    /// leaves out the member's own calls and the connections that have been evicted.
+    /// leaves out the member's own calls and the connections that have been evicted or closed.
     pub fn holdings(&self) -> impl Iterator<Item = (ClientId, usize)> {
         let is_held = |connection: &&Connection| {
             !(connection.is_member
-                || connection.share.is_evicted
+                || connection.share.is_released
                 || matches!(connection.server, Transport::Frontend(_)))
         };
         self.iter().map(|(_, connection)| connection).filter(is_held).map(|connection| {
@@ -344,7 +364,26 @@ impl Connections {
     #[inline]
     pub(crate) fn begin_iteration(&mut self, now: Instant, is_congested: bool) {
         self.call_stats.advance(now);
-        self.admission.begin_iteration(now, is_congested, &mut self.conns, |conn| self.local.resume(conn));
+        self.admission.begin_iteration(now, is_congested);
+    }
+
+    /// Gives a paused connection its `turn`.
+    pub(crate) fn resume_input(&mut self, conn: ConnId, turn: InputTurn) {
+        let Some(connection) = self.conns.get_mut(conn.0) else {
+            return self.admission.cpu.end_input(turn, 0);
+        };
+        assert_eq!(connection.share.input, Input::AwaitsTurn, "{conn:?} was resumed without being paused");
+        connection.share.input = Input::HasTurn(turn);
+        match connection.server {
+            Transport::Local(..) => self.local.resume(conn),
+            _ => self.admission.resume(conn),
+        }
+    }
+
+    /// Lets the JSON gateway build the large responses that need not wait any longer.
+    #[inline]
+    pub(crate) fn allow_large_responses(&mut self) {
+        self.admission.allow_large_responses(&mut self.conns);
     }
 
     /// Iterates over the connections that are not being worked on.
@@ -379,21 +418,27 @@ impl Connections {
         self.account(conn);
     }
 
-    /// Removes a closed connection and releases its memory.
+    /// Stops charging a connection that has closed.
+    pub(crate) fn on_closed(&mut self, conn: ConnId) {
+        if let Some(closed) = self.conns.get_mut(conn.0) {
+            self.admission.on_closed(conn, closed);
+        }
+    }
+
+    /// Removes a connection after [`Connections::on_closed`].
     pub(crate) fn remove(&mut self, conn: ConnId) {
         let Some(mut closed) = self.conns.remove(conn.0) else { return };
-        closed.server.on_closed();
-        if let Transport::Local(server, _) = &closed.server {
+        if let Transport::Local(server, _) = &mut closed.server {
+            server.on_closed();
             self.local.on_closed(conn.0.to_u64(), server.deadline(), closed.delays_shutdown);
         }
-        self.admission.on_closed(&mut closed);
     }
 
     /// Charges a connection for what it holds now.
     #[inline]
     pub(crate) fn account(&mut self, conn: ConnId) {
         if let Some(connection) = self.conns.get_mut(conn.0) {
-            self.admission.account(conn, connection, |conn| self.local.resume(conn));
+            self.admission.account(conn, connection);
         }
     }
 
@@ -410,17 +455,9 @@ impl Connections {
         }
     }
 
-    /// Takes the next step towards the memory limit, by ending calls or else by granting the credit that has
-    /// become free. Returns the connection that has changed, as [`Connections::take`] does, or `None` if
-    /// nothing is left to do. No connection may be in use.
+    /// Returns the connections that must give up memory next, if there are any. No connection may be in use.
     #[inline]
-    pub(crate) fn balance_memory(&mut self) -> Option<(ConnId, Box<Connection>)> {
-        let table = &mut self.conns;
-        let conn = self
-            .admission
-            .shrink_largest(table)
-            .or_else(|| self.admission.grant_credit(table))
-            .or_else(|| self.admission.check_deadlock(table))?;
-        Some((conn, self.take(conn)?))
+    pub(crate) fn choose_victims(&mut self) -> Option<Vec<ConnId>> {
+        self.admission.choose_victims(&self.conns)
     }
 }

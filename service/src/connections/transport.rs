@@ -128,19 +128,29 @@ impl Transport {
         }
     }
 
-    pub(crate) fn abort(&mut self, id: CallId, status: &Status) {
-        match self {
-            Http2(server) => server.abort(id, status),
-            Local(local, _) => local.abort(status),
-            Frontend(frontend) => frontend.abort(id, status),
-        }
-    }
-
     pub(crate) fn want_writable(&mut self, id: CallId) {
         match self {
             Http2(server) => server.want_writable(id),
             Local(local, _) => local.want_writable(),
             Frontend(frontend) => frontend.want_writable(id),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn peek_writable(&mut self) -> Option<CallId> {
+        match self {
+            Http2(server) => server.peek_writable(),
+            Local(local, _) => local.peek_writable(),
+            Frontend(frontend) => frontend.peek_writable(),
+        }
+    }
+
+    /// Returns about how many calls wait for a turn, if any does.
+    pub(crate) fn waiting_count(&mut self) -> usize {
+        match self {
+            Http2(server) => server.http().waiting_count(),
+            Local(..) => 1,
+            Frontend(frontend) => frontend.waiting_count(),
         }
     }
 
@@ -152,14 +162,6 @@ impl Transport {
         }
     }
 
-    pub(crate) fn queued(&mut self, id: CallId) -> usize {
-        match self {
-            Http2(server) => server.queued(id),
-            Local(local, _) => local.queued(),
-            Frontend(frontend) => frontend.queued(id),
-        }
-    }
-
     pub(crate) fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
         match self {
             Http2(server) => server.can_send_unchunked(id, len),
@@ -168,11 +170,11 @@ impl Transport {
         }
     }
 
-    pub(crate) fn is_blocked_by_client(&mut self, id: CallId) -> bool {
+    pub(crate) fn blocked_position(&mut self, id: CallId) -> Option<u64> {
         match self {
-            Http2(server) => server.is_blocked_by_client(id),
-            Local(local, _) => local.queued() >= UNREAD_BYTES_MAX,
-            Frontend(frontend) => frontend.is_blocked_by_client(id),
+            Http2(server) => server.blocked_position(id),
+            Local(local, _) => (local.queued() >= UNREAD_BYTES_MAX).then(|| local.sent_bytes() as u64),
+            Frontend(frontend) => frontend.blocked_position(id),
         }
     }
 
@@ -206,19 +208,17 @@ impl Transport {
         match self {
             Http2(server) => server.poll_cancelled(),
             Local(local, _) => local.poll_cancelled(),
-            Frontend(frontend) => frontend.poll_cancelled(),
+            Frontend(_) => None,
         }
     }
 
-    /// Sets the memory, in bytes, that the service layer holds for a call. Working memory is exempt from the limit
-    /// of the call's connection.
+    /// Sets the memory, in bytes, that the service layer holds for a call.
     #[inline]
-    pub(crate) fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
+    pub(crate) fn charge(&mut self, id: CallId, bytes: usize) {
         match self {
-            Http2(server) if is_working_memory => server.charge_working_memory(id, bytes),
             Http2(server) => server.charge(id, bytes),
             Local(local, _) => local.charge(bytes),
-            Frontend(frontend) => frontend.charge(id, bytes, is_working_memory),
+            Frontend(frontend) => frontend.charge(id, bytes),
         }
     }
 
@@ -285,14 +285,6 @@ impl Transport {
         }
     }
 
-    pub(crate) fn on_closed(&mut self) {
-        match self {
-            Http2(server) => server.on_closed(),
-            Local(local, _) => local.on_closed(),
-            Frontend(_) => {}
-        }
-    }
-
     /// Returns the client of an open call.
     pub(crate) fn client(&mut self, id: CallId) -> ClientId {
         match self {
@@ -330,28 +322,7 @@ impl Transport {
         }
     }
 
-    /// Returns the next request that waits for credit.
-    #[inline]
-    pub(crate) fn next_credit_request(&mut self) -> Option<net::h2::CreditRequest> {
-        match self {
-            Http2(server) => server.http().next_credit_request(),
-            Local(local, _) => local.next_credit_request(),
-            Frontend(_) => None,
-        }
-    }
-
-    /// Grants credit to that request. If `has_waited` is set, its call counts as slowed down. Returns whether the
-    /// transport must then be polled even if no more input arrives.
-    pub(crate) fn grant_credit(&mut self, has_waited: bool) -> bool {
-        match self {
-            Http2(server) => return server.grant_credit(has_waited),
-            Local(local, _) => local.grant_credit(has_waited),
-            Frontend(_) => {}
-        }
-        false
-    }
-
-    /// Counts a write towards the backlog of its client while memory is short.
+    /// Counts a write among the unanswered ones of its client.
     #[inline]
     pub(crate) fn count_unanswered(&mut self, id: CallId) {
         if let Http2(server) = self {
@@ -359,31 +330,11 @@ impl Transport {
         }
     }
 
-    /// Releases the reservation of a call whose response may not come for a long time.
-    pub(crate) fn release_credit(&mut self, id: CallId) {
+    /// Returns whether memory is held until the client has completed a request or has read a JSON response.
+    pub(crate) fn awaits_client(&self) -> bool {
         match self {
-            Http2(server) => server.release_credit(id),
-            Local(local, _) => local.release_credit(),
-            Frontend(_) => {}
-        }
-    }
-
-    /// Returns the state of the requests that have no response yet.
-    #[inline]
-    pub(crate) fn credit_use(&self) -> net::h2::CreditUse {
-        match self {
-            Http2(server) => server.credit_use(),
-            Local(local, _) => local.credit_use(),
-            Frontend(_) => net::h2::CreditUse::default(),
-        }
-    }
-
-    /// Returns `false` if no request is reserved or counted, and none waits for credit.
-    #[inline]
-    pub(crate) fn uses_credit(&self) -> bool {
-        match self {
-            Http2(server) => server.uses_credit(),
-            Local(local, _) => local.next_credit_request().is_some() || local.credit_use().reserved_bytes > 0,
+            Http2(server) => server.has_incomplete_request(),
+            Local(local, _) => local.awaits_client(),
             Frontend(_) => false,
         }
     }

@@ -1,7 +1,7 @@
 //! The limits within which a streamed response or a watch stream produces output.
 //!
 //! A call produces output in *turns* of at most one [`QUANTUM`](storage::sched::QUANTUM). The `Responder`
-//! decides whose turn it is.
+//! chooses a connection, and the connection chooses a call.
 
 use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
@@ -20,20 +20,15 @@ pub const SYSTEM_CALL_BYTES: usize = 4 << 10;
 pub(crate) struct SendState {
     /// The units that the call has used since it began or last had nothing to send.
     pub used: u32,
-    /// Whether the call waits in a queue of the `Responder`.
-    pub is_queued: bool,
     /// Whether the call can do nothing until a load has completed.
     pub is_loading: bool,
-    /// Whether the call's last turn only started a load, so that its next turn comes first. Otherwise the loads of the
-    /// calls ahead of it could evict its data every time, and none of them would ever continue.
-    pub is_owed_turn: bool,
-    /// Whether the call has left its queue and has not taken its turn yet. If its connection has no room, it keeps the
-    /// turn until there is some. The calls ahead of it would otherwise fill a slow connection every time.
-    pub has_turn: bool,
+    /// The call's last turn, if that has only started the load. It continues as soon as the data has arrived. Otherwise
+    /// the loads of other calls could evict that data every time, and none of them would ever send anything.
+    pub unused_turn: Option<Turn>,
 }
 
 /// The remaining budget of a call's turn.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Turn {
     /// The keys or records that the call may still visit.
     pub budget: Budget,

@@ -2,7 +2,7 @@
 //!
 //! The batches of a frontend thread hold the requests of all of its clients in the order of their arrival. The replica
 //! thread takes every item at once, so that no client waits behind the requests of another. It serves a new call
-//! only within the share of its client, and otherwise leaves it to [`ReadyCalls`](crate::limits::ready_queue::ReadyCalls).
+//! only within the share of its client, and otherwise [postpones](crate::limits::cpu) it.
 //! The items of streams are short and renew leases, so they are not postponed.
 
 use std::time::Instant;
@@ -47,9 +47,9 @@ impl Dispatcher {
     ) -> Result<(), Fatal> {
         self.open.connections.call_stats().advance(now);
         let Some(mut connection) = self.open.connections.take(frontend) else { return Ok(()) };
-        let (mut outcome, used_units_max) = (Ok(()), self.ready.used_units() + BATCH_UNITS_MAX);
+        let (mut outcome, used_units_max) = (Ok(()), self.step_units + BATCH_UNITS_MAX);
         while outcome.is_ok()
-            && self.ready.used_units() < used_units_max
+            && self.step_units < used_units_max
             && connection.server.frontend().has_room()
             && let Some((call, request, data)) = batch.pop()
         {
@@ -90,7 +90,7 @@ impl Dispatcher {
                 let is_serving = !self.is_suspended && replica.status().startup == StartupPhase::Serving;
                 let caller = head.take_caller(replica.auth()).filter(|_| is_serving);
                 frontend.open(id, head, data);
-                if !self.ready.admits(step.source.client) {
+                if !self.cpu().admits_call(step.source.client) {
                     self.postpone(call_key, step.source.client, step.hold_new(), server, replica);
                     return Ok(());
                 }

@@ -50,8 +50,8 @@ impl Dispatcher {
     pub fn advance_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.handle_local_input(now, replica)?;
         let (capacity, timeout) = (replica.config().write_capacity(), replica.config().request_timeout);
-        let used_units_max = self.ready.used_units() + QUEUED_WRITES_UNITS_MAX;
-        while self.ready.used_units() < used_units_max
+        let used_units_max = self.step_units + QUEUED_WRITES_UNITS_MAX;
+        while self.step_units < used_units_max
             && let Some((call_key, has_expired)) = self.writes.pop(now, capacity, timeout)
         {
             let outcome = if has_expired { Err(ApiError::DeadlineExceeded) } else { Ok(None) };
@@ -160,14 +160,19 @@ impl Dispatcher {
         scheduler.set_waiting_calls(Task::Scan, self.reads.ready_count());
         scheduler.set_backlog(Task::WatchMatch, self.open.watches.has_more());
         self.responder.report_backlog(scheduler);
-        // A congested frontend thread is woken when the replica thread has taken a batch.
-        let can_resume = self.open.connections.admission().has_paused() && !self.open.is_congested();
+        self.open.connections.allow_large_responses();
         scheduler
             .next_wakeup()
             .min(self.open.watches.next_wakeup())
             .min(self.open.connections.admission().next_wakeup())
             .or_now(self.has_retried_loads && self.open.calls.loads.has_waiting())
-            .or_now(can_resume || !self.ready.is_empty() || self.open.connections.has_pending_work())
+            .or_now(self.can_resume() || self.open.is_closing() || self.open.connections.has_pending_work())
+    }
+
+    /// Returns whether the next iteration continues paused connections or postponed calls. A congested frontend thread
+    /// does not, and is woken when the replica thread has taken a batch.
+    fn can_resume(&self) -> bool {
+        self.open.connections.admission().cpu.has_waiting() && !self.open.is_congested()
     }
 
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts
@@ -176,11 +181,11 @@ impl Dispatcher {
         self.reads.oldest_pin(now, &mut self.open)
     }
 
-    /// Returns whether scans, watch matching, postponed calls or local calls have work left, even if it must wait for
+    /// Returns whether scans, watch matching, postponed work or local calls have work left, even if it must wait for
     /// a grant.
     pub fn has_pending_work(&self) -> bool {
         self.reads.ready_count() > 0
-            || !self.ready.is_empty()
+            || self.can_resume()
             || self.open.watches.has_more()
             || self.open.connections.local().has_pending_work()
     }
@@ -210,8 +215,8 @@ impl Dispatcher {
     pub fn handle_local_input(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         let is_congested = self.open.is_congested();
         self.open.connections.begin_iteration(now, is_congested);
-        self.ready.begin_iteration();
-        self.continue_ready_calls(now, store)?;
+        self.open.continue_closing();
+        self.resume_waiting_work(now, store)?;
         for _ in 0..self.open.connections.local().ready_count() {
             let Some(conn) = self.open.connections.local_mut().poll_ready() else { break };
             let Some(Transport::Local(server, _)) = self.open.connections.server(conn) else { continue };

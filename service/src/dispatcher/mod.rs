@@ -36,7 +36,7 @@ use crate::calls::lifecycle::OpenCalls;
 use crate::calls::pins::Pin;
 use crate::calls::reads::Reads;
 use crate::calls::responder::Responder;
-use crate::calls::table::{ReplyKind, Wait};
+use crate::calls::table::{CallState, ReplyKind, Wait};
 use crate::calls::unreported::UnreportedRevisions;
 use crate::config::{Config, WallClock};
 use crate::connections::{Connection, Connections, Delegation, LocalCaller, MemberCall, Transport};
@@ -44,10 +44,9 @@ use crate::dispatcher::shedding::Shedding;
 use crate::error::RpcError;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
-use crate::limits::ready_queue::ReadyCalls;
+use crate::limits::cpu::CpuShares;
 use crate::limits::writes::WriteQueue;
 use crate::route::Method;
-use crate::rpc::StreamAction;
 use crate::rpc::concurrency::cancel::CancelToken;
 use crate::stats::{Counters, Stats, Usage};
 
@@ -94,13 +93,14 @@ pub struct Dispatcher {
     responder: Responder,
     authn: Authenticator,
     passwords: PasswordQueue,
-    ready: ReadyCalls,
     writes: WriteQueue,
     unreported: UnreportedRevisions,
     shedding: Shedding,
     counters: Counters,
     /// The units of work that decoding has taken since they were last charged.
     decode_units: u32,
+    /// The units of work that the steps of forwarded and resumed calls have taken so far.
+    step_units: u64,
     /// Whether this iteration has retried calls after a cache miss. They may have started no load, whose completion
     /// would cause the next iteration.
     has_retried_loads: bool,
@@ -126,7 +126,7 @@ impl Dispatcher {
             reads,
             authn: Authenticator::new(&config),
             passwords: PasswordQueue::default(),
-            ready: ReadyCalls::new(config.input_units),
+            step_units: 0,
             writes: WriteQueue::new(config.input_units),
             unreported: UnreportedRevisions::default(),
             shedding: Shedding::default(),
@@ -166,6 +166,10 @@ impl Dispatcher {
     /// Returns the connections, for the operations that involve neither a call nor the store.
     pub fn connections_mut(&mut self) -> &mut Connections {
         &mut self.open.connections
+    }
+
+    fn cpu(&mut self) -> &mut CpuShares {
+        &mut self.open.connections.admission_mut().cpu
     }
 
     /// Returns whether the member must look to its clients as if it had exited, because it cannot serve them with a
@@ -212,9 +216,7 @@ impl Dispatcher {
     /// Returns the units of work that clients have been charged so far for their input, for the steps of calls that
     /// were forwarded or have waited, and for applying their writes. The scheduler accounts for all other work.
     pub fn charged_units(&self) -> u64 {
-        self.open.connections.admission().input_units()
-            + self.ready.used_units()
-            + self.writes.charged_units()
+        self.open.connections.admission().input_units() + self.step_units + self.writes.charged_units()
     }
 
     /// Returns the units of work that decoding requests has taken so far, whether or not a client was charged
@@ -239,6 +241,12 @@ impl Dispatcher {
     pub fn output(&mut self, conn: ConnId, store: &mut impl ReadStore) -> Result<&[u8], Fatal> {
         self.responder.fill_connection(conn, &mut self.open, store)?;
         Ok(self.open.connections.http2(conn).map_or(&[], |server| server.output()))
+    }
+
+    /// Records that the socket of `conn` was full and has become writable. [`Dispatcher::run_streams`] makes the
+    /// connection dirty in its turn.
+    pub fn on_socket_writable(&mut self, conn: ConnId) {
+        self.responder.on_socket_writable(conn, &mut self.open);
     }
 
     /// Removes a closed connection and cancels all of its calls.
@@ -387,8 +395,15 @@ impl Dispatcher {
     pub fn send_concurrency_response(&mut self, call: &ConcurrencyCall, message: Vec<u8>) {
         let call_key = call.call_key;
         self.open.audit_status(call_key, &Status::OK);
-        self.open
-            .with_call(call_key, |open, server| open.apply(call_key, StreamAction::Message(message), server));
+        self.open.with_call(call_key, |open, server| {
+            server.send_message(call_key.call, |out| out.extend(message));
+            if let (Method::ElectionObserve, Some(CallState::Concurrency { guard, .. })) =
+                (call.method, open.calls.get(call_key))
+            {
+                guard.set_writable(false);
+                server.want_writable(call_key.call);
+            }
+        });
         self.open.balance_memory();
     }
 

@@ -31,12 +31,12 @@ use super::step::{Outcome, Step, is_checked_reconfiguration};
 use super::{ConcurrencyCall, Dispatcher};
 use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
-use crate::calls::responder::Responder;
 use crate::calls::streams::StreamStep;
 use crate::calls::table::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
 use crate::connections::{Connection, Delegation, Transport};
 use crate::forward::CallHead;
 use crate::ids::{CallKey, ClientId, ConnId, Source};
+use crate::limits::cpu::Resumed;
 use crate::route::{self, Freshness, Method};
 use crate::rpc::concurrency::cancel::CancelGuard;
 use crate::rpc::header::{Header, HeaderIds};
@@ -84,26 +84,21 @@ impl Dispatcher {
         store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
         self.open.connections.call_stats().advance(now);
-        while let Some(mut connection) = self.open.connections.take(conn) {
-            let Some(units) =
-                self.open.connections.admission_mut().begin_input(conn, &mut connection, input.len())
-            else {
-                if let Some(server) = connection.server.http2() {
-                    server.http().look_ahead(input);
-                }
-                self.open.connections.put_back(conn, connection);
-                break;
-            };
-            let outcome = self.poll_events(now, conn, &mut connection, input, store);
-            let continues =
-                self.open.connections.admission_mut().end_input(now, conn, &mut connection, units);
-            self.open.restore(conn, connection);
-            self.open.balance_memory();
-            if !continues || !matches!(outcome, Ok(Ok(()))) {
-                return outcome;
+        let Some(mut connection) = self.open.connections.take(conn) else { return Ok(Ok(())) };
+        let Some(turn) =
+            self.open.connections.admission_mut().begin_input(conn, &mut connection, input.len())
+        else {
+            if let Some(server) = connection.server.http2() {
+                server.http().look_ahead(input);
             }
-        }
-        Ok(Ok(()))
+            self.open.connections.put_back(conn, connection);
+            return Ok(Ok(()));
+        };
+        let outcome = self.poll_events(now, conn, &mut connection, input, store);
+        self.open.connections.admission_mut().end_input(now, conn, &mut connection, turn);
+        self.open.restore(conn, connection);
+        self.open.balance_memory();
+        outcome
     }
 
     /// Handles the gRPC events in `input`, and charges each of them, until the connection has no units left.
@@ -115,8 +110,7 @@ impl Dispatcher {
         input: &mut &[u8],
         store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
-        let (source, slowed_by) =
-            (connection.source(LOCAL_CALL_ID), connection.was_paused().then_some(Resource::EventLoop));
+        let (source, slowed_by) = (connection.source(LOCAL_CALL_ID), connection.slowed_by());
         let Connection { server, is_internal, is_member, common_name, user_label, renews_leases, .. } =
             connection;
         // Work for other calls is not charged to this connection.
@@ -148,9 +142,7 @@ impl Dispatcher {
                     };
                     user_label.apply(server, call);
                     set_slowed(server, call, slowed_by);
-                    if method.waits_for_other_clients() {
-                        server.release_credit(call);
-                    } else if method.is_data_write() {
+                    if method.is_data_write() {
                         server.count_unanswered(call);
                     }
                     self.conclude(call_key, outcome, server, store);
@@ -160,7 +152,12 @@ impl Dispatcher {
                     let credentials = Credentials::from_call(*is_member, common_name.as_ref(), metadata);
                     let head = CallHead::new(id, metadata, source);
                     let admitted = self.admit(*is_internal, id, metadata, &[], store);
-                    *renews_leases |= method == Method::LeaseKeepAlive;
+                    if method == Method::LeaseKeepAlive {
+                        *renews_leases = true;
+                        if let Some(server) = server.http2() {
+                            server.set_urgent(call);
+                        }
+                    }
                     // Each message of a stream is authenticated, so this only finds the name to report.
                     let users = (!self.is_suspended).then_some(&*store);
                     let identity = self.authn.identify(now, method, credentials, &self.config, users);
@@ -215,7 +212,8 @@ impl Dispatcher {
     #[inline]
     pub(super) fn charge_step(&mut self, client: ClientId, bytes: usize) {
         let units = u64::from(self.take_request_units()) + (bytes / BYTES_PER_UNIT) as u64;
-        self.ready.charge(client, units);
+        self.step_units += units;
+        self.cpu().charge(client, units);
     }
 
     /// Classifies a request, and notes the work of decoding it.
@@ -458,7 +456,7 @@ impl Dispatcher {
                     Delegation { user: caller.user_name().map(str::to_owned), token: None, source };
                 let call = ConcurrencyCall { call_key, delegation, method, message, cancel: guard.token() };
                 self.concurrency_calls.push_back(call);
-                CallState::Concurrency { request_bytes, _guard: guard }
+                CallState::Concurrency { request_bytes, guard }
             }
             Ok(Action::Defer(Job::Reclaim(compacted))) => {
                 CallState::AwaitingReclaim(Box::new(ReclaimWaiter { compacted, response: None, since: now }))
@@ -566,7 +564,7 @@ impl Dispatcher {
                 CallProgress::Waited
             }
             Outcome::Proposed => {
-                server.charge(call_key.call, 0, false);
+                server.charge(call_key.call, 0);
                 CallProgress::Proposed
             }
         };
@@ -674,8 +672,7 @@ impl Dispatcher {
                 return Ok(());
             }
             Some(CallState::Responding(_) | CallState::Watch(_)) => {
-                Responder::on_loaded(now, call_key, &mut self.open);
-                return Ok(());
+                return self.responder.on_loaded(now, call_key, &mut self.open, store);
             }
             Some(CallState::KeepAlive(_) | CallState::AwaitingAuth(_)) => {
                 return self.with_connection(call_key, |dispatcher, connection| {
@@ -702,7 +699,7 @@ impl Dispatcher {
                 }
             }
             // A write that has got its turn must take the room that is free for it.
-            if request.stage == Stage::Proposing || dispatcher.ready.admits(client) {
+            if request.stage == Stage::Proposing || dispatcher.cpu().admits_call(client) {
                 return dispatcher.continue_call(now, call_key, &request, connection, store);
             }
             dispatcher.postpone(call_key, client, request, &mut connection.server, store);
@@ -721,18 +718,25 @@ impl Dispatcher {
         store: &impl ReadStore,
     ) {
         self.open.calls.insert(call_key, CallState::Ready(request));
-        self.ready.push(client, call_key);
+        self.cpu().postpone(client, call_key);
         self.conclude(call_key, Outcome::Waiting(Some(Resource::EventLoop)), server, store);
     }
 
-    /// Continues the calls that have been postponed, as far as the shares of their clients allow.
+    /// Continues the paused connections and the postponed calls, as far as the shares of their clients allow.
     #[inline]
-    pub(super) fn continue_ready_calls(
+    pub(super) fn resume_waiting_work(
         &mut self,
         now: Instant,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        while let Some(call_key) = self.ready.pop() {
+        while let Some(resumed) = self.cpu().pop() {
+            let call_key = match resumed {
+                Resumed::Call(call_key) => call_key,
+                Resumed::Input(conn, turn) => {
+                    self.open.connections.resume_input(conn, turn);
+                    continue;
+                }
+            };
             match self.open.calls.take(call_key) {
                 None => {}
                 Some(CallState::Ready(request)) => {

@@ -41,7 +41,7 @@ pub enum Request {
     Message,
     /// The request stream has ended.
     HalfClose,
-    /// The client has been sent this many more bytes of the response.
+    /// The client has been sent this many more bytes of the response. With 0, the response only waits for its turn.
     Credit(usize),
     /// The call has ended on the frontend thread.
     Cancel,
@@ -106,13 +106,8 @@ pub enum Response {
     Begin(u64),
     /// The data continues the message that has been started.
     Chunk,
-    /// The memory that is held for the call has changed.
-    Charge {
-        /// The size of the change, in bytes.
-        change: isize,
-        /// Whether the call's whole charge is now exempt from the limit of its connection.
-        is_working_memory: bool,
-    },
+    /// The memory that is held for the call has changed by this many bytes.
+    Charge(isize),
     /// The call has ended.
     End(Status, CallTimings),
     /// The call has ended without an effect or a response, because the member sends its clients elsewhere.

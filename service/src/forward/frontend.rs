@@ -29,10 +29,10 @@ struct Entry {
     call_key: CallKey,
     /// The memory held for the call in the backlog, in transit and on the replica thread.
     charged_bytes: usize,
-    /// Whether that memory is exempt from the limit of the client's connection.
-    is_working_memory: bool,
     /// Bytes of the response for which the replica thread has not been given new credit.
     uncredited_bytes: usize,
+    /// The position at which the client held up the response when that was last checked.
+    blocked_position: Option<u64>,
 }
 
 /// The calls that a frontend thread has forwarded, and the requests that it has yet to send.
@@ -58,8 +58,8 @@ impl Forwarder {
         let call = ForwardedCall(self.calls.insert(Entry {
             call_key,
             charged_bytes,
-            is_working_memory: false,
             uncredited_bytes: 0,
+            blocked_position: None,
         }));
         let item = match request {
             Some((_, is_validated)) => Request::Unary { head, is_validated },
@@ -93,15 +93,14 @@ impl Forwarder {
     }
 
     /// Records a change of the memory that the replica thread holds for a call.
-    pub(crate) fn on_charge(&mut self, call: ForwardedCall, change: isize, is_working_memory: bool) {
+    pub(crate) fn on_charge(&mut self, call: ForwardedCall, change: isize) {
         let entry = &mut self.calls[call.0];
         entry.charged_bytes = entry.charged_bytes.saturating_add_signed(change);
-        entry.is_working_memory = is_working_memory;
     }
 
-    /// Returns the bytes to charge for a call, and whether they are working memory.
-    pub(crate) fn charge_of(&self, call: ForwardedCall) -> (usize, bool) {
-        (self.calls[call.0].charged_bytes, self.calls[call.0].is_working_memory)
+    /// Returns the bytes to charge for a call.
+    pub(crate) fn charge_of(&self, call: ForwardedCall) -> usize {
+        self.calls[call.0].charged_bytes
     }
 
     /// Records `len` more bytes of a response. Returns whether the replica thread needs new credit as soon as
@@ -133,6 +132,19 @@ impl Forwarder {
     pub(crate) fn grant_credit(&mut self, call: ForwardedCall) {
         let bytes = std::mem::take(&mut self.calls[call.0].uncredited_bytes);
         self.backlog.push(call.id(), Request::Credit(bytes), &[]);
+    }
+
+    /// Tells the replica thread which responses lack credit although their clients are reading, so that it does not
+    /// take them for stalled.
+    pub(crate) fn report_progress(&mut self, mut blocked_position: impl FnMut(CallKey) -> Option<u64>) {
+        for (key, entry) in self.calls.iter_mut().filter(|(_, entry)| entry.uncredited_bytes >= WINDOW_BYTES)
+        {
+            let position = blocked_position(entry.call_key);
+            if position.is_none() || position != entry.blocked_position {
+                self.backlog.push(ForwardedCall(key).id(), Request::Credit(0), &[]);
+            }
+            entry.blocked_position = position;
+        }
     }
 
     /// Cancels a call that has ended before its response was complete.

@@ -1,8 +1,6 @@
 //! The replica thread's side of forwarding. Each frontend thread is one entry in the table of connections,
 //! whose transport is a [`FrontendServer`], so forwarded calls have the same handlers as all others.
 
-use std::collections::VecDeque;
-
 use net::grpc::stats::CallTimings;
 use net::grpc::{CallId, Metadata, MethodId, Status, frame};
 
@@ -10,6 +8,7 @@ use super::WINDOW_BYTES;
 use super::batch::{Backlog, CallHead, ITEM_BYTES, Response, ResponseBatch};
 use crate::authn::Credentials;
 use crate::ids::Source;
+use crate::limits::fair_queue::FairQueue;
 
 /// The state of one forwarded call.
 #[derive(Debug)]
@@ -23,6 +22,8 @@ struct Call {
     charged_bytes: usize,
     /// Bytes of the response that have been sent and for which no credit has come back.
     uncredited_bytes: usize,
+    /// The number of times that the frontend thread has sent credit, or has reported that the client is reading.
+    credit_count: u64,
     /// Bytes of the current response message that have not been sent.
     message_left: u64,
     wants_writable: bool,
@@ -38,9 +39,8 @@ pub(crate) struct FrontendServer {
     /// The open calls, indexed by the slots that the frontend thread has chosen for them.
     calls: Vec<Option<Call>>,
     backlog: Backlog<Response>,
-    /// Calls that have asked to send and have credit, in round-robin order.
-    writable: VecDeque<CallId>,
-    cancelled: Vec<CallId>,
+    /// Calls that have asked to send and have credit. They come from many connections, so their clients take turns.
+    writable: FairQueue<CallId>,
     /// The total length of all response data so far.
     sent_bytes: usize,
     /// The headers of a call that does not require a leader, and of one that does.
@@ -57,8 +57,7 @@ impl FrontendServer {
         FrontendServer {
             calls: Vec::new(),
             backlog: Backlog::default(),
-            writable: VecDeque::new(),
-            cancelled: Vec::new(),
+            writable: FairQueue::default(),
             sent_bytes: 0,
             metadata: [Metadata::default(), requires_leader.expect("there is no timeout to parse")],
         }
@@ -89,6 +88,7 @@ impl FrontendServer {
             initial_charge,
             charged_bytes: initial_charge,
             uncredited_bytes: 0,
+            credit_count: 0,
             message_left: 0,
             wants_writable: false,
             is_queued: false,
@@ -108,6 +108,7 @@ impl FrontendServer {
         let Some(call) = self.call_mut(id) else { return };
         assert!(bytes <= call.uncredited_bytes, "credit for {bytes} of {} bytes", call.uncredited_bytes);
         call.uncredited_bytes -= bytes;
+        call.credit_count += 1;
         self.schedule(id);
     }
 
@@ -132,9 +133,11 @@ impl FrontendServer {
         if let Some(call) = self.call_mut(id)
             && call.wants_writable
             && call.uncredited_bytes < WINDOW_BYTES
-            && !std::mem::replace(&mut call.is_queued, true)
+            && !call.is_queued
         {
-            self.writable.push_back(id);
+            call.is_queued = true;
+            let client = call.head.source.client;
+            self.writable.push(client, id);
         }
     }
 
@@ -195,16 +198,6 @@ impl FrontendServer {
         }
     }
 
-    pub(crate) fn abort(&mut self, id: CallId, status: &Status) {
-        if self.finish(id, status) {
-            self.cancelled.push(id);
-        }
-    }
-
-    pub(crate) fn poll_cancelled(&mut self) -> Option<CallId> {
-        self.cancelled.pop()
-    }
-
     pub(crate) fn want_writable(&mut self, id: CallId) {
         if let Some(call) = self.call_mut(id) {
             call.wants_writable = true;
@@ -212,21 +205,34 @@ impl FrontendServer {
         }
     }
 
-    pub(crate) fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+    pub(crate) fn peek_writable(&mut self) -> Option<CallId> {
         while self.has_room() {
-            let id = self.writable.pop_front()?;
-            let Some(call) = self.call_mut(id) else { continue };
-            call.is_queued = false;
-            if let credit @ 1.. = WINDOW_BYTES.saturating_sub(call.uncredited_bytes) {
-                call.wants_writable = false;
-                return Some((id, credit));
+            let (_, &id) = self.writable.peek()?;
+            match self.call_mut(id) {
+                Some(call) if call.uncredited_bytes < WINDOW_BYTES => return Some(id),
+                Some(call) => call.is_queued = false,
+                None => {}
             }
+            self.writable.take();
         }
         None
     }
 
+    pub(crate) fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+        let id = self.peek_writable()?;
+        self.writable.pop();
+        let call = self.call_mut(id)?;
+        call.is_queued = false;
+        call.wants_writable = false;
+        Some((id, WINDOW_BYTES - call.uncredited_bytes))
+    }
+
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.writable.len()
+    }
+
     /// Returns the bytes of the call's response that its client is not known to have taken.
-    pub(crate) fn queued(&self, id: CallId) -> usize {
+    fn queued(&self, id: CallId) -> usize {
         self.call(id).map_or(0, |call| call.uncredited_bytes)
     }
 
@@ -234,8 +240,8 @@ impl FrontendServer {
         self.queued(id) + len <= WINDOW_BYTES
     }
 
-    pub(crate) fn is_blocked_by_client(&self, id: CallId) -> bool {
-        self.queued(id) >= WINDOW_BYTES
+    pub(crate) fn blocked_position(&self, id: CallId) -> Option<u64> {
+        self.call(id).filter(|call| call.uncredited_bytes >= WINDOW_BYTES).map(|call| call.credit_count)
     }
 
     pub(crate) fn is_sending_message(&self, id: CallId) -> bool {
@@ -243,13 +249,12 @@ impl FrontendServer {
     }
 
     /// Has the frontend thread charge `bytes` to the call's client, or the initial charge if that is more.
-    /// Working memory is exempt from the limit of the client's connection.
-    pub(crate) fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
+    pub(crate) fn charge(&mut self, id: CallId, bytes: usize) {
         let Some(call) = self.call_mut(id) else { return };
         let bytes = bytes.max(call.initial_charge);
         let change = bytes as isize - std::mem::replace(&mut call.charged_bytes, bytes) as isize;
         if change != 0 {
-            self.backlog.push(id, Response::Charge { change, is_working_memory }, &[]);
+            self.backlog.push(id, Response::Charge(change), &[]);
         }
     }
 

@@ -1,20 +1,17 @@
 //! Charges HTTP requests to their clients, for memory and for work.
 //!
 //! The dispatcher shares the event loop and the memory between *connections*, and a [`LocalCall`] is one.
-//! Every HTTP request therefore opens a [`RequestCall`], which is never sent and so appears in no gRPC
-//! metric. The router runs no endpoint without that value, and a request gets it only in its client's turn.
+//! Every HTTP request therefore opens a [`RequestCall`], which calls no method and only carries
+//! charges. The router runs no endpoint without that value, and a request gets it only in its client's turn.
 //!
 //! The gRPC call of a gateway request or a WebSocket is a second local call, to which the messages are
 //! charged.
 
 use std::future::poll_fn;
-use std::pin::pin;
-use std::task::ready;
 
-use net::grpc::{LocalCall, Metadata, RESERVED_BYTES_PER_JSON_BYTE, Status};
+use net::grpc::{LocalCall, Status};
 
 use super::gateway::{self, GatewayResponse, Host};
-use crate::connections::HTTP_REQUEST_PATH;
 
 /// The fixed cost of a request, in units of work. It includes a remainder that a [`WorkMeter`] has not
 /// charged.
@@ -30,10 +27,8 @@ const TASK_BYTES: usize = 4 << 10;
 /// of work.
 const REPORT_UNITS: u32 = 4 << 10;
 
-/// The memory that is reserved for one scrape and charged while it is rendered, in bytes. It covers the
+/// The memory that is charged for one scrape while it is rendered, in bytes. It covers the
 /// gathered series, their text and its compression.
-///
-/// A client can reserve at most 32 MiB, so at most 16 of its scrapes wait for a background thread.
 const SCRAPE_BYTES: usize = 2 << 20;
 
 /// A response body of at most this many bytes is handed to the connection at once.
@@ -52,14 +47,20 @@ pub(super) struct RequestCall {
 
 impl RequestCall {
     /// Charges a request whose line and headers have `head_len` bytes, and waits for the turn of its client.
+    /// `body_bytes` is the memory of a body that has already arrived.
     ///
     /// # Errors
     ///
     /// Fails if the request is evicted in the meantime.
-    pub(super) async fn admit(host: &impl Host, head_len: usize) -> Result<RequestCall, Status> {
-        let call = host.call_local(HTTP_REQUEST_PATH, Metadata::default())?;
+    pub(super) async fn admit(
+        host: &impl Host,
+        head_len: usize,
+        body_bytes: usize,
+    ) -> Result<RequestCall, Status> {
+        let call = host.open_request();
         let base_bytes = TASK_BYTES + head_len;
         call.charge(base_bytes);
+        call.charge_input(body_bytes);
         call.charge_work(saturate(REQUEST_UNITS + head_len / HEAD_BYTES_PER_UNIT));
         wait_for_turn(&call).await?;
         Ok(RequestCall { call, base_bytes })
@@ -77,7 +78,7 @@ impl RequestCall {
         endpoint: impl AsyncFnOnce() -> GatewayResponse<H>,
     ) -> GatewayResponse<H> {
         // The box keeps the state of the endpoints out of idle connections.
-        let response = unless_evicted(&self.call, Box::pin(endpoint())).await;
+        let response = self.call.unless_evicted(Box::pin(endpoint())).await;
         response.unwrap_or_else(|status| GatewayResponse::Complete(gateway::call_error_response(&status)))
     }
 
@@ -88,27 +89,25 @@ impl RequestCall {
         wait_for_turn(&self.call).await
     }
 
-    /// Waits until the endpoint may render the metrics. The reservation lasts until the response has been
-    /// written, so a client that scrapes faster than it reads is slowed down.
+    /// Waits until the endpoint may render the metrics, and returns the thread for that. A waiting scrape holds little memory.
     ///
     /// # Errors
     ///
     /// Fails if the request is evicted in the meantime.
-    pub(super) async fn admit_scrape(&self) -> Result<(), Status> {
-        self.call.reserve(SCRAPE_BYTES);
-        wait_for_reservation(&self.call).await;
+    pub(super) async fn admit_scrape<H: Host>(&self, host: &H) -> Result<H::Thread, Status> {
+        let thread = host.wait_for_thread(&self.call).await;
         self.call.charge(self.base_bytes + SCRAPE_BYTES);
-        self.admit_report().await
+        self.admit_report().await?;
+        Ok(thread)
     }
 
     /// Charges the body of `response` until it has been written, unless it is small or belongs to a gRPC
     /// call.
     pub(super) fn finish<H: Host>(self, response: GatewayResponse<H>) -> GatewayResponse<H> {
         match response {
-            GatewayResponse::Complete(mut response)
-                if response.body.len() > UNCHARGED_BODY_LEN_MAX || self.call.has_reservation() =>
-            {
+            GatewayResponse::Complete(mut response) if response.body.len() > UNCHARGED_BODY_LEN_MAX => {
                 response.body.shrink_to_fit();
+                self.call.charge_input(0);
                 self.call.charge(self.base_bytes + response.body.len());
                 GatewayResponse::Large(response, self.call)
             }
@@ -135,7 +134,6 @@ impl WorkMeter {
 
     /// Works like [`WorkMeter::add`] for receiving a chunk or a frame of `len` bytes.
     pub(super) fn add_received(&mut self, call: &LocalCall, len: usize) {
-        call.on_received(len);
         self.add(call, FRAME_UNITS + len / storage::sched::BYTES_PER_UNIT);
     }
 }
@@ -144,28 +142,7 @@ fn saturate(units: usize) -> u32 {
     u32::try_from(units).unwrap_or(u32::MAX)
 }
 
-/// Asks to reserve the memory for a JSON request of at most `len` bytes that the client of `call` is sending.
-pub(super) fn reserve_json(call: &LocalCall, len: usize) {
-    call.reserve(len.saturating_mul(RESERVED_BYTES_PER_JSON_BYTE));
-    call.expect_input(len);
-}
-
-/// Waits until the reservation of `call` has been granted, or the call has ended.
-pub(super) async fn wait_for_reservation(call: &LocalCall) {
-    poll_fn(|context| call.poll_reserved(context)).await;
-}
-
 /// Waits until the charges of `call` have been admitted. Fails if the call is evicted.
 pub(super) async fn wait_for_turn(call: &LocalCall) -> Result<(), Status> {
     poll_fn(|context| call.poll_charged(context)).await
-}
-
-/// Runs `work` while the charges of `call` are admitted. Drops it if the call is evicted first.
-pub(super) async fn unless_evicted<T>(call: &LocalCall, work: impl Future<Output = T>) -> Result<T, Status> {
-    let mut work = pin!(work);
-    poll_fn(|context| {
-        ready!(call.poll_charged(context))?;
-        work.as_mut().poll(context).map(Ok)
-    })
-    .await
 }

@@ -3,13 +3,14 @@
 //! [`sniff`] detects which protocol a new connection uses. [`serve`] runs an HTTP/1.1 connection on `hyper`,
 //! with the stream adapters in [`io`] and the time limits in [`timeouts`]. Requests that arrive over HTTP/2
 //! are collected by [`net::grpc::http`] and use the same handlers. `charge.rs` charges every request to its
-//! client, and `router.rs` then finds its handler.
+//! client, and `router.rs` then finds its handler. [`body`] hands out the response in parts.
 //!
 //! The handlers are [`endpoints`] for health, version and metrics, [`gateway`] for the JSON API under `/v3/`,
 //! [`status`] for the status page, and [`peer`] for the peer port. [`access`] checks the `Host` and `Origin`
 //! headers on the client port. `path.rs` normalizes request paths.
 
 pub mod access;
+pub mod body;
 mod charge;
 mod checks;
 pub mod endpoints;

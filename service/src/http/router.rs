@@ -24,15 +24,21 @@ pub(super) trait RequestBody {
     async fn read_small(&mut self, len_max: usize, call: &RequestCall) -> Option<Vec<u8>>;
 }
 
-/// The body of an HTTP/2 request. It is complete, and its stream holds its reservation until the response
-/// begins. Reserving again would make the request wait for itself.
-impl RequestBody for Vec<u8> {
+/// The complete body of an HTTP/2 request. It is charged to `request` until the gateway reads it.
+pub(super) struct Http2Body<'a> {
+    pub text: Vec<u8>,
+    pub request: &'a RequestCall,
+}
+
+impl RequestBody for Http2Body<'_> {
     async fn read(&mut self, len_max: usize, _: &LocalCall) -> Result<Vec<u8>, Status> {
-        gateway::check_body_len(self.len(), len_max).map(|()| std::mem::take(self))
+        gateway::check_body_len(self.text.len(), len_max)?;
+        self.request.local().charge_input(0);
+        Ok(std::mem::take(&mut self.text))
     }
 
     async fn read_small(&mut self, len_max: usize, _: &RequestCall) -> Option<Vec<u8>> {
-        (self.len() <= len_max).then(|| std::mem::take(self))
+        (self.text.len() <= len_max).then(|| std::mem::take(&mut self.text))
     }
 }
 
@@ -104,11 +110,6 @@ async fn call_endpoint(
     backend: &impl HttpBackend,
 ) -> Response {
     let path = path::decode(request.path);
-    if path == "/metrics"
-        && let Err(status) = call.admit_scrape().await
-    {
-        return gateway::call_error_response(&status);
-    }
     let response = match backend.probe(&path).await {
         Err(error) => Response::text(503, &error.to_string()),
         Ok(probe) => match port.respond(request, &probe) {
@@ -118,9 +119,14 @@ async fn call_endpoint(
             }
             Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
             Reply::NeedsMetrics(head) => {
+                let host = backend.host();
+                let thread = match call.admit_scrape(&host).await {
+                    Ok(thread) => thread,
+                    Err(status) => return gateway::call_error_response(&status),
+                };
                 let (render, is_compressed) = (probe.metrics(), request.prefers_gzip());
                 let complete = move || with_metrics(head, render(), is_compressed);
-                backend.host().in_background(call.local(), complete).await
+                host.run_on(thread, complete).await
             }
         },
     };

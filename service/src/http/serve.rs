@@ -23,19 +23,17 @@ use hyper::service::service_fn;
 use net::grpc::{Code, HttpRequest, LocalCall, Status};
 
 use super::access::Initiator;
+use super::body::ResponseBody;
 use super::charge::{RequestCall, WorkMeter, wait_for_turn};
 use super::endpoints::{Port, Probe, Request, Response};
-use super::gateway::{self, GatewayResponse, Host, JsonStream, websocket};
+use super::gateway::{self, GatewayResponse, Host, websocket};
 use super::io::Rewind;
 use super::path;
-use super::router::{self, RequestBody};
+use super::router::{self, Http2Body, RequestBody};
 use super::status::StatusBackend;
 
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
-
-/// A response body is passed to `hyper` in parts of this many bytes. The rest stays charged to its call.
-const BODY_PART_LEN: usize = 64 << 10;
 
 /// The reason why the state of the server is not available to an endpoint. The response shows the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,9 +83,9 @@ pub trait HttpBackend {
 pub enum RequestPhase {
     /// The request line and headers have arrived.
     Headers,
-    /// The request body, or a large message of a WebSocket, is being read.
+    /// The request body, or a large message of a WebSocket, is being read. This is reported again after progress.
     Body,
-    /// The request is waiting for the memory to read its body, or for its gRPC call. That call may block
+    /// The request is waiting for its gRPC call. That call may block
     /// indefinitely, for example on a lock.
     Call,
     /// A streamed JSON response is being sent, or the connection is a WebSocket. It lasts as long as the call does.
@@ -117,11 +115,7 @@ where
     let upgrade = Cell::new(None);
     let service = service_fn(async |request| {
         on_phase(RequestPhase::Headers);
-        let response = respond(request, port, backend, &on_phase, &upgrade).await?;
-        if matches!(response.body(), HttpBody::Streamed { .. }) {
-            on_phase(RequestPhase::Streaming);
-        }
-        io::Result::Ok(response)
+        respond(request, port, backend, &on_phase, &upgrade).await
     });
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
@@ -145,7 +139,7 @@ async fn respond<N: HttpBackend>(
     upgrade: &Cell<Option<(websocket::Upgrade, usize)>>,
 ) -> io::Result<hyper::Response<HttpBody<N::Host>>> {
     let (head, incoming) = request.into_parts();
-    let call = match RequestCall::admit(&backend.host(), head_len(&head)).await {
+    let call = match RequestCall::admit(&backend.host(), head_len(&head), 0).await {
         Ok(call) => call,
         Err(status) => return Ok(closing_response(gateway::call_error_response(&status), head.version)),
     };
@@ -179,24 +173,16 @@ async fn respond<N: HttpBackend>(
     let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
     let response = router::respond(&call, &request, header, &mut body, port, backend).await;
     let is_reusable = body.skip_rest(&call).await;
-    let mut response = match call.finish(response) {
-        GatewayResponse::Complete(response) => to_hyper_response(response),
-        GatewayResponse::Withheld(_) => return Err(io::ErrorKind::ConnectionAborted.into()),
-        GatewayResponse::Large(mut response, call) => {
-            let text = std::mem::take(&mut response.body);
-            let left = text.len();
-            call.store(text);
-            to_hyper_response::<N::Host>(response).map(|_| HttpBody::Large { call, left })
-        }
-        GatewayResponse::Streamed(response, lines) => {
-            let body = HttpBody::Streamed { lines, left: 0, on_phase: Rc::clone(on_phase) };
-            let mut response = to_hyper_response::<N::Host>(response).map(|_| body);
-            // HTTP/1.0 has no chunks, so its stream ends with the connection. This keeps `hyper` from promising
-            // otherwise.
-            *response.version_mut() = head.version;
-            response
-        }
-    };
+    let (response, parts) =
+        ResponseBody::split(call.finish(response)).ok_or(io::ErrorKind::ConnectionAborted)?;
+    let is_streamed = parts.remaining_len().is_none();
+    let body = HttpBody { parts, on_phase: is_streamed.then(|| Rc::clone(on_phase)) };
+    let mut response = to_hyper_response::<N::Host>(response).map(|_| body);
+    if is_streamed {
+        on_phase(RequestPhase::Streaming);
+        // HTTP/1.0 has no chunks, so its stream ends with the connection. This keeps `hyper` from promising otherwise.
+        *response.version_mut() = head.version;
+    }
     if !is_reusable {
         close_after(&mut response, head.version);
     }
@@ -204,21 +190,19 @@ async fn respond<N: HttpBackend>(
 }
 
 /// Responds to a request that arrived over HTTP/2, whose body has been moved to `body`.
-///
-/// The caller must hold the call of a [`GatewayResponse::Large`] until the body is charged to the connection.
-/// If that call has a reservation, the caller must hold it until the body has been sent.
 pub async fn respond_http2<N: HttpBackend>(
     request: &HttpRequest,
-    mut body: Vec<u8>,
+    body: Vec<u8>,
     port: &Port,
     backend: &N,
 ) -> GatewayResponse<N::Host> {
     // The headers are charged to the connection, but the router may copy the target.
-    let call = match RequestCall::admit(&backend.host(), request.target.len()).await {
+    let call = match RequestCall::admit(&backend.host(), request.target.len(), body.capacity()).await {
         Ok(call) => call,
         Err(status) => return GatewayResponse::Complete(gateway::call_error_response(&status)),
     };
     let header = |name| request.header(name);
+    let mut body = Http2Body { text: body, request: &call };
     let response =
         router::respond(&call, &Request::from_http2(request), header, &mut body, port, backend).await;
     call.finish(response)
@@ -335,25 +319,15 @@ fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>
     }
     // Two header values come from the request. The origin is echoed only if it matches an entry of `--cors`,
     // and the target of a redirect is escaped.
-    builder.body(HttpBody::Complete(Bytes::from(response.body))).expect("response headers are always valid")
+    let body = HttpBody { parts: ResponseBody::small(response.body), on_phase: None };
+    builder.body(body).expect("response headers are always valid")
 }
 
 /// A response body in the form that `hyper` needs.
-enum HttpBody<H: Host> {
-    /// A body that is available in full.
-    Complete(Bytes),
-    /// A large response, of which `left` bytes are still stored in its call.
-    Large { call: LocalCall, left: usize },
-    /// A streamed JSON response, sent one line at a time. `left` bytes of a long line are stored in its call.
-    Streamed { lines: Box<JsonStream<H>>, left: usize, on_phase: Rc<dyn Fn(RequestPhase)> },
-}
-
-/// Takes the next part of the `left` bytes that are stored in `call`. If the call has been evicted, the error
-/// makes `hyper` close the connection, so that the client cannot mistake the response for a complete one.
-fn take_part(call: &LocalCall, left: &mut usize) -> io::Result<Bytes> {
-    let part = call.take_stored(BODY_PART_LEN).map_err(|status| io::Error::other(status.message))?;
-    *left -= part.len();
-    Ok(Bytes::from(part))
+struct HttpBody<H: Host> {
+    parts: ResponseBody<H>,
+    /// Learns of the end of a streamed response.
+    on_phase: Option<Rc<dyn Fn(RequestPhase)>>,
 }
 
 impl<H: Host> Body for HttpBody<H> {
@@ -364,38 +338,19 @@ impl<H: Host> Body for HttpBody<H> {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        let data = match &mut *self {
-            HttpBody::Complete(data) => Some(std::mem::take(data)).filter(|data| !data.is_empty()),
-            HttpBody::Large { left: 0, .. } => None,
-            HttpBody::Large { call, left } => Some(take_part(call, left)?),
-            HttpBody::Streamed { lines, left: left @ 1.., .. } => Some(take_part(lines.call(), left)?),
-            HttpBody::Streamed { lines, left, on_phase } => match ready!(lines.poll_line(context)) {
-                Some(line) if line.len() > BODY_PART_LEN => {
-                    *left = line.len();
-                    lines.call().store(line.into_bytes());
-                    Some(take_part(lines.call(), left)?)
-                }
-                Some(line) => Some(Bytes::from(line)),
-                None => {
-                    on_phase(RequestPhase::Responding);
-                    None
-                }
-            },
-        };
-        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+        let part = ready!(self.parts.poll_part(context)?);
+        if let (None, Some(on_phase)) = (&part, &self.on_phase) {
+            on_phase(RequestPhase::Responding);
+        }
+        Poll::Ready(part.map(|part| Ok(Frame::data(Bytes::from(part)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, HttpBody::Complete(data) if data.is_empty())
-            || matches!(self, HttpBody::Large { left: 0, .. })
+        self.parts.remaining_len() == Some(0)
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self {
-            HttpBody::Complete(data) => SizeHint::with_exact(data.len() as u64),
-            HttpBody::Large { left, .. } => SizeHint::with_exact(*left as u64),
-            HttpBody::Streamed { .. } => SizeHint::default(),
-        }
+        self.parts.remaining_len().map_or_else(SizeHint::default, |len| SizeHint::with_exact(len as u64))
     }
 }
 
@@ -464,6 +419,8 @@ pub(crate) mod tests {
     pub(crate) struct NoGateway;
 
     impl Host for NoGateway {
+        type Thread = ();
+
         fn call_local(&self, path: &str, metadata: net::grpc::Metadata) -> Result<LocalCall, Status> {
             let method = net::grpc::metadata::lookup_path(path, crate::route::lookup)?;
             let now = std::time::Instant::now();
@@ -472,11 +429,15 @@ pub(crate) mod tests {
             Ok(call)
         }
 
-        async fn in_background<T: Send + 'static>(
-            &self,
-            _: &LocalCall,
-            work: impl FnOnce() -> T + Send + 'static,
-        ) -> T {
+        fn open_request(&self) -> LocalCall {
+            let (server, call) = LocalServer::for_charges(Rc::default(), Rc::default(), 0);
+            CALLS.with_borrow_mut(|calls| calls.push(server));
+            call
+        }
+
+        async fn wait_for_thread(&self, _: &LocalCall) {}
+
+        async fn run_on<T: Send + 'static>(&self, (): (), work: impl FnOnce() -> T + Send + 'static) -> T {
             work()
         }
     }

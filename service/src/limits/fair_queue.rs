@@ -82,21 +82,11 @@ impl<T> FairQueue<T> {
     /// Adds an item after the other items of its client. A client without items gets the last turn among
     /// those whose debt is not larger.
     pub fn push(&mut self, client: ClientId, item: T) {
-        self.queue_for_new_item(client).push_back(item);
-    }
-
-    /// Adds an item before the other items of its client.
-    pub fn push_front(&mut self, client: ClientId, item: T) {
-        self.queue_for_new_item(client).push_front(item);
-    }
-
-    /// Adds an item that is removed before all others. This is only for a queue whose clients are never charged.
-    pub fn push_first(&mut self, client: ClientId, item: T) {
-        assert!(!self.has_debts(), "a turn cannot overtake those of clients that owe less");
-        self.push_front(client, item);
-        let position = self.order.iter().rposition(|&(_, other)| other == client);
-        let turn = position.and_then(|position| self.order.remove(position));
-        self.order.push_front(turn.expect("every client with a queue has a turn"));
+        self.len += 1;
+        if !self.contains(client) {
+            self.insert_turn(client);
+        }
+        self.queues.entry(client).or_insert_with(|| std::mem::take(&mut self.spare)).push_back(item);
     }
 
     /// Removes the oldest item of the current client, and ends that client's turn.
@@ -123,7 +113,16 @@ impl<T> FairQueue<T> {
     /// Adds `units` of work to the debt of `client`, which then has its turn after all clients that owe less. The
     /// debt outlasts the client's items. It takes time in proportion to the number of clients ahead of `client`.
     pub fn charge(&mut self, client: ClientId, units: u64) {
-        let repaid_at = self.virtual_time + self.debt(client) + units;
+        self.set_debt(client, self.debt(client) + units);
+    }
+
+    /// Takes back `units` that were charged in advance and have not been used.
+    pub fn refund(&mut self, client: ClientId, units: u64) {
+        self.set_debt(client, self.debt(client).saturating_sub(units));
+    }
+
+    fn set_debt(&mut self, client: ClientId, units: u64) {
+        let repaid_at = self.virtual_time + units;
         if self.repaid_at.len() >= self.purge_len {
             self.repaid_at.retain(|_, repaid_at| *repaid_at > self.virtual_time);
             self.purge_len = 2 * (self.repaid_at.len() + 1);
@@ -148,7 +147,7 @@ impl<T> FairQueue<T> {
         self.repaid_at.get(&client).map_or(0, |repaid_at| repaid_at.saturating_sub(self.virtual_time))
     }
 
-    /// Returns whether any client has a debt.
+    /// Returns whether any client may have a debt.
     #[inline]
     pub fn has_debts(&self) -> bool {
         self.all_repaid_at > self.virtual_time
@@ -166,14 +165,6 @@ impl<T> FairQueue<T> {
     pub fn remove_newest(&mut self, client: ClientId) -> Option<T> {
         let position = self.order.iter().position(|&(_, other)| other == client)?;
         self.remove(position, VecDeque::pop_back)
-    }
-
-    fn queue_for_new_item(&mut self, client: ClientId) -> &mut VecDeque<T> {
-        self.len += 1;
-        if !self.contains(client) {
-            self.insert_turn(client);
-        }
-        self.queues.entry(client).or_insert_with(|| std::mem::take(&mut self.spare))
     }
 
     fn insert_turn(&mut self, client: ClientId) {
@@ -229,8 +220,7 @@ mod tests {
         assert_eq!([queue.take(), queue.take()], [Some("a1"), Some("a2")]);
         // The turn of `a` has already ended, so this must not cost `b` its turn.
         queue.end_turn(ClientId::named("a"));
-        queue.push_front(ClientId::named("b"), "b0");
-        assert_eq!(drain(queue), ["b0", "c1", "b1", "b2"]);
+        assert_eq!(drain(queue), ["b1", "c1", "b2"]);
     }
 
     #[test]

@@ -7,14 +7,31 @@
 //! When the total exceeds the limit, the client that holds the most, on all of its connections and on all
 //! threads together, must give some up. This module finds that client.
 //!
+//! Before that, memory is *short*. A client with many unanswered writes is then not read until some have been
+//! answered, which needs no further input and so cannot deadlock. [Large JSON responses](super::large_responses) wait too.
+//!
 //! The threads share a [`ClientMemory`], but a request must not pay for writing to it. Each thread therefore
 //! keeps exact figures in its own [`MemoryAccount`], and reports a figure only when it has moved by a step.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use crate::ids::ClientId;
+
+/// A client is *silent* if it has left an upload unfinished, or a JSON response unread, for this long.
+pub(crate) const SILENCE_TIME: Duration = Duration::from_secs(2);
+
+/// Memory is short while more than the limit divided by this number is in use. The rest leaves room for responses
+/// that become several times as long in JSON.
+const SHORT_DIVISOR: usize = 4;
+
+/// While memory is short, the unanswered writes of a client may take the limit divided by this number.
+const UNANSWERED_DIVISOR: usize = 16;
+
+/// One search for victims selects at least the limit divided by this number, because it visits every connection.
+const VICTIMS_DIVISOR: usize = 256;
 
 /// Maximum amount by which a figure that a thread has reported may differ from the real one.
 const STEP_BYTES_MAX: usize = 256 << 10;
@@ -28,28 +45,13 @@ pub struct ClientMemory {
     threads: AtomicUsize,
     /// The bytes that each thread has reported for each client. Small amounts are missing.
     by_client: Mutex<BTreeMap<(ClientId, usize), usize>>,
-    excess: Mutex<Excess>,
-}
-
-/// The reservations for large requests that go beyond the pools of their threads.
-#[derive(Debug, Default)]
-struct Excess {
-    bytes: usize,
-    /// The threads that wait to add to them, oldest first.
-    waiting: VecDeque<usize>,
 }
 
 impl ClientMemory {
     /// Creates a limit of `limit_bytes`, of which nothing is in use.
     pub fn new(limit_bytes: usize) -> ClientMemory {
         let [used_bytes, threads] = [0, 0].map(AtomicUsize::new);
-        ClientMemory {
-            limit_bytes,
-            used_bytes,
-            threads,
-            by_client: Mutex::default(),
-            excess: Mutex::default(),
-        }
+        ClientMemory { limit_bytes, used_bytes, threads, by_client: Mutex::default() }
     }
 
     /// Returns the limit in bytes.
@@ -66,10 +68,6 @@ impl ClientMemory {
     /// Returns whether the clients of all threads hold more than the limit.
     pub fn is_exceeded(&self) -> bool {
         self.used_bytes() > self.limit_bytes
-    }
-
-    fn excess(&self) -> MutexGuard<'_, Excess> {
-        self.excess.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn by_client(&self) -> MutexGuard<'_, BTreeMap<(ClientId, usize), usize>> {
@@ -91,6 +89,14 @@ impl ClientBytes {
     }
 }
 
+/// A connection that holds memory. The greatest one loses calls first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Holder<T> {
+    pub is_silent: bool,
+    pub bytes: usize,
+    pub id: T,
+}
+
 /// The memory held for the clients of one thread.
 #[derive(Debug)]
 pub(crate) struct MemoryAccount {
@@ -101,8 +107,6 @@ pub(crate) struct MemoryAccount {
     reported_bytes: usize,
     /// The change of a figure at which it is reported.
     step_bytes: usize,
-    /// This thread's part of [`Excess::bytes`].
-    excess_bytes: usize,
 }
 
 impl MemoryAccount {
@@ -113,7 +117,6 @@ impl MemoryAccount {
             shared,
             bytes: 0,
             reported_bytes: 0,
-            excess_bytes: 0,
         }
     }
 
@@ -122,63 +125,34 @@ impl MemoryAccount {
         self.bytes
     }
 
-    /// Returns the limit for all threads together, in bytes.
-    pub(crate) fn limit_bytes(&self) -> usize {
-        self.shared.limit_bytes
+    /// Returns whether the clients of all threads hold more than the limit.
+    #[inline]
+    pub(crate) fn is_exceeded(&self) -> bool {
+        self.used_bytes() > self.shared.limit_bytes
     }
 
     /// Returns the number of threads that share the limit.
-    pub(crate) fn threads(&self) -> usize {
+    fn threads(&self) -> usize {
         self.shared.threads.load(Relaxed)
     }
 
     /// Returns the bytes in use on all threads, as far as this thread knows.
     #[inline]
-    pub(crate) fn used_bytes(&self) -> usize {
+    fn used_bytes(&self) -> usize {
         self.shared.used_bytes() - self.reported_bytes + self.bytes
     }
 
-    /// Returns whether more than a quarter of the limit is in use. Input is then read more cautiously.
+    /// Returns the bytes that can still be taken before memory is short.
+    pub(crate) fn spare_bytes(&self) -> usize {
+        (self.shared.limit_bytes / SHORT_DIVISOR).saturating_sub(self.used_bytes())
+    }
+
+    /// Returns whether some writes of a client must be answered before it sends more, if they hold `unanswered_bytes`
+    /// on this thread.
     #[inline]
-    pub(crate) fn is_short(&self) -> bool {
-        self.used_bytes() > self.shared.limit_bytes / 4
-    }
-
-    /// Records that this thread's reservations exceed its pool by `bytes`.
-    pub(crate) fn set_excess(&mut self, bytes: usize) {
-        let old = std::mem::replace(&mut self.excess_bytes, bytes);
-        if old != bytes {
-            let mut excess = self.shared.excess();
-            excess.bytes = excess.bytes - old + bytes;
-        }
-    }
-
-    /// Returns the bytes by which the reservations of all threads exceed their pools.
-    pub(crate) fn total_excess(&self) -> usize {
-        self.shared.excess().bytes
-    }
-
-    /// Raises this thread's excess to `bytes` if it is its turn, and if that of all threads then stays within a
-    /// quarter of the limit. A single request may go beyond that while the other threads have hardly any.
-    ///
-    /// Otherwise the thread keeps a place in line until it succeeds or calls [`MemoryAccount::stop_waiting`].
-    pub(crate) fn try_exceed(&mut self, bytes: usize) -> bool {
-        let mut excess = self.shared.excess();
-        if !excess.waiting.contains(&self.thread) {
-            excess.waiting.push_back(self.thread);
-        }
-        let (others, limit_bytes) = (excess.bytes - self.excess_bytes, self.shared.limit_bytes);
-        let fits = others <= limit_bytes / 16 || others + bytes <= limit_bytes / 4;
-        let is_granted = fits && excess.waiting.pop_front_if(|thread| *thread == self.thread).is_some();
-        if is_granted {
-            (excess.bytes, self.excess_bytes) = (others + bytes, bytes);
-        }
-        is_granted
-    }
-
-    /// Gives up this thread's place in the line of [`MemoryAccount::try_exceed`].
-    pub(crate) fn stop_waiting(&self) {
-        self.shared.excess().waiting.retain(|thread| *thread != self.thread);
+    pub(crate) fn must_answer_first(&self, unanswered_bytes: usize) -> bool {
+        unanswered_bytes * self.threads() > self.shared.limit_bytes / UNANSWERED_DIVISOR
+            && self.spare_bytes() == 0
     }
 
     /// Records that a connection of the client `id` now holds `new` bytes instead of `old`.
@@ -239,12 +213,23 @@ impl MemoryAccount {
         let is_largest = elsewhere.values().all(|&other| other <= total + self.step_bytes);
         (is_largest || self.bytes > self.shared.limit_bytes).then_some(id)
     }
+
+    /// Returns the connections of that client which must give up memory next: the silent ones, and then the largest.
+    pub(crate) fn choose_victims<T: Ord>(&self, holders: impl Iterator<Item = Holder<T>>) -> Vec<T> {
+        let mut holders: BinaryHeap<Holder<T>> = holders.collect();
+        let (mut victims, mut bytes) = (Vec::new(), 0);
+        while bytes <= self.shared.limit_bytes / VICTIMS_DIVISOR
+            && let Some(holder) = holders.pop()
+        {
+            bytes += holder.bytes;
+            victims.push(holder.id);
+        }
+        victims
+    }
 }
 
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
-        self.set_excess(0);
-        self.stop_waiting();
         self.shared.used_bytes.fetch_sub(self.reported_bytes, Relaxed);
         self.shared.by_client().retain(|(_, thread), _| *thread != self.thread);
     }
@@ -300,18 +285,20 @@ mod tests {
     }
 
     #[test]
-    fn threads_take_turns_at_exceeding_their_pools() {
-        let shared = Arc::new(ClientMemory::new(1600));
-        let [mut first, mut second, mut third] = [(); 3].map(|()| MemoryAccount::new(Arc::clone(&shared)));
-        assert!(first.try_exceed(200) && second.try_exceed(200));
-        assert!(!third.try_exceed(1000));
-        first.set_excess(0);
-        assert!(!first.try_exceed(1), "a smaller request must not overtake");
-        drop(second);
-        assert!(third.try_exceed(1000) && !first.try_exceed(1));
-        first.stop_waiting();
-        third.set_excess(0);
-        assert!(third.try_exceed(1) && first.total_excess() == 1);
+    fn silent_connections_are_the_first_victims_and_the_largest_follow() {
+        let account = MemoryAccount::new(Arc::new(ClientMemory::new(100 * VICTIMS_DIVISOR)));
+        let holders = [(false, 60), (true, 10), (false, 50), (false, 70)];
+        let holders = holders.map(|(is_silent, bytes)| Holder { is_silent, bytes, id: bytes });
+        assert_eq!(account.choose_victims(holders.into_iter()), [10, 70, 60]);
+    }
+
+    #[test]
+    fn writes_hold_up_input_only_if_they_are_many_and_memory_is_short() {
+        let mut thread = Thread::new(&Arc::new(ClientMemory::new(1600)));
+        thread.hold(1, 399);
+        assert!(!thread.0.must_answer_first(399));
+        thread.hold(2, 1);
+        assert!(thread.0.must_answer_first(101) && !thread.0.must_answer_first(100));
     }
 
     #[test]

@@ -1,14 +1,15 @@
-//! The queues and limits that share a member between its clients.
+//! The rules by which a member is shared between its clients.
 //!
-//! Work that waits for the turn of its client is in a [`fair_queue`]. The other modules each guard one resource:
-//! [`ready_queue`] the time of a thread, [`writes`] the Raft log, [`loads`] the disk, and [`memory`] the heap. They
-//! know a call only by its key. The shares of a connection's input are in [`Admission`](crate::Admission).
+//! Each module guards one resource: [`cpu`] the time of a thread, [`writes`] the Raft log, [`loads`] the disk, and
+//! [`memory`] and [`large_responses`] the heap. Work that waits for the turn of its client is in a [`fair_queue`].
+//!
+//! The rules take IDs, numbers and the time, and return decisions. They never see a connection or a call.
+//! [`Admission`](crate::Admission) applies them to connections.
 
+pub(crate) mod clients;
+pub(crate) mod cpu;
 pub(crate) mod fair_queue;
+pub(crate) mod large_responses;
 pub(crate) mod loads;
 pub(crate) mod memory;
-pub(crate) mod ready_queue;
 pub(crate) mod writes;
-
-/// The number of shares of [`input_units`](crate::Config::input_units) that all clients together may use in one iteration.
-pub(crate) const SHARES_PER_ITERATION: u32 = 4;

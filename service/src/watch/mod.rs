@@ -7,7 +7,7 @@
 mod messages;
 mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Instant;
 
@@ -39,7 +39,9 @@ pub(crate) use messages::is_create;
 use messages::{EventCache, Request};
 use writer::{OutgoingBatch, StopReason, WatchWriter};
 
-const FLOODED_MESSAGE: &str = "etcdserver: too many watch requests were sent without reading their responses";
+/// The number of watchers and queued responses of ended calls that one iteration removes. Its input creates fewer.
+const CLOSING_BUDGET: Budget = Budget(16 << 10);
+
 const EVENTS_LOST_MESSAGE: &str = "etcdserver: the watch is too far behind";
 
 /// The state that all `Watch` calls share. The state of each call is in the call table.
@@ -48,6 +50,10 @@ pub(crate) struct Watches {
     watchers: Watchers,
     /// Maps the engine's stream IDs to their gRPC calls.
     call_keys: BTreeMap<StreamId, CallKey>,
+    /// The streams whose calls have ended and that still have watchers, oldest first.
+    closing: VecDeque<StreamId>,
+    /// The part of [`CLOSING_BUDGET`] that is left in this iteration.
+    closing_budget: Budget,
     event_cache: EventCache,
     /// The records that the stream whose turn it is may still visit.
     budget: Budget,
@@ -88,6 +94,8 @@ impl Watches {
         Watches {
             watchers: Watchers::new(config.watch),
             call_keys: BTreeMap::new(),
+            closing: VecDeque::new(),
+            closing_budget: CLOSING_BUDGET,
             event_cache: EventCache::default(),
             budget: Budget(0),
             has_more: false,
@@ -153,11 +161,29 @@ impl Watches {
         }
     }
 
-    /// Removes the watchers of a call that has left the call table.
+    /// Removes the watchers of a call that has left the call table. If they are very many, later iterations continue that.
     pub(crate) fn close(&mut self, call: &WatchCall) {
         let removed = self.call_keys.remove(&call.stream);
         assert!(removed.is_some(), "{:?} was closed twice", call.stream);
-        self.watchers.close(call.stream);
+        if !self.watchers.close_in_slices(call.stream, &mut self.closing_budget) {
+            self.closing.push_back(call.stream);
+        }
+    }
+
+    /// Gives a new iteration its budget for removing watchers, and continues with those of ended calls.
+    #[inline]
+    pub(crate) fn continue_closing(&mut self) {
+        self.closing_budget = CLOSING_BUDGET;
+        while let Some(&stream) = self.closing.front()
+            && self.watchers.close_in_slices(stream, &mut self.closing_budget)
+        {
+            self.closing.pop_front();
+        }
+    }
+
+    /// Returns whether [`Watches::continue_closing`] has anything to remove.
+    pub(crate) fn is_closing(&self) -> bool {
+        !self.closing.is_empty()
     }
 
     /// Returns the bytes used by a call's credentials, watchers and queued responses.
@@ -210,9 +236,6 @@ impl Watches {
             Ok(Request::Unknown) => {}
             Err(malformed) => return StreamAction::fail(RpcError::malformed_stream_message(&malformed)),
         }
-        if self.watchers.is_flooded(stream) {
-            return StreamAction::End(Status::new(Code::ResourceExhausted, FLOODED_MESSAGE));
-        }
         StreamAction::Writable
     }
 
@@ -250,7 +273,8 @@ impl Watches {
 
     /// Returns the next call that has new responses to send.
     pub(crate) fn poll_ready(&mut self) -> Option<CallKey> {
-        self.watchers.poll_ready().map(|stream| self.call_keys[&stream])
+        std::iter::from_fn(|| self.watchers.poll_ready())
+            .find_map(|stream| self.call_keys.get(&stream).copied())
     }
 
     /// Adds the previous versions for the next events of a stream to `prefetch` after a cache miss, unless an

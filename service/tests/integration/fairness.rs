@@ -9,10 +9,9 @@ use net::h2::abuse;
 use net::pb::etcdserverpb as pb;
 use prost::Message;
 use service::{ClientMemory, ConnKind};
-use test_client::frame::setting;
 use test_client::grpc::frame_message;
 
-use super::auth::{create, node_with_auth, token};
+use super::auth::{node_with_auth, token};
 use super::node::{CLIENT_MEMORY, INPUT_UNITS, JWT, Node, ON_FRONTEND};
 use super::{PUT, RANGE, WINDOW, failure, fill, get, put, range};
 
@@ -56,15 +55,6 @@ fn burst(
         };
         (0..count).map(send).collect()
     })
-}
-
-/// Starts `count` puts of `len` bytes whose frames the client interleaves, and returns their streams.
-fn start_uploads(node: &mut Node, client: usize, count: usize, len: usize) -> Vec<u32> {
-    let body = bytes::Bytes::from(frame_message(&put("key", &"v".repeat(len)).encode_to_vec(), false));
-    let streams: Vec<u32> = (0..count).map(|_| node.open_stream(client, PUT, &[])).collect();
-    streams.iter().for_each(|&stream| node.queue_body(client, stream, body.clone(), true));
-    node.send_frames(client);
-    streams
 }
 
 pub(super) fn ended(node: &mut Node, client: usize, streams: &[u32]) -> usize {
@@ -128,114 +118,6 @@ fn connection_belongs_to_its_only_user_and_otherwise_to_its_address() {
 }
 
 #[test]
-fn concurrent_large_writes_wait_for_credit_instead_of_failing() {
-    // Connections that also serve HTTP start with windows of 1 MiB.
-    for (kind, connections, streams) in
-        [(ConnKind::Grpc, 1, 60), (ConnKind::GrpcAndHttp, 1, 60), (ConnKind::GrpcAndHttp, 15, 4)]
-    {
-        on_both_threads(|| {
-            let memory = limit_memory(4 << 20);
-            let mut node = Node::new();
-            let clients: Vec<usize> = (0..connections).map(|_| node.connect_as(kind, WINDOW)).collect();
-            node.block_wal(true);
-            let uploads: Vec<Vec<u32>> =
-                clients.iter().map(|&client| start_uploads(&mut node, client, streams, 200_000)).collect();
-            node.run_until_idle();
-            assert!(memory.used_bytes() <= memory.limit_bytes());
-            let get = node.send(clients[0], RANGE, &pb::RangeRequest { serializable: true, ..get("key") });
-            node.run_until_idle();
-            assert_succeeded(&mut node, clients[0], &[get]);
-            node.block_wal(false);
-            node.run_until_idle();
-            clients
-                .iter()
-                .zip(&uploads)
-                .for_each(|(&client, streams)| assert_succeeded(&mut node, client, streams));
-            assert!(slowed(&node, Resource::Memory) > 0);
-            assert_eq!(node.dispatcher.usage().accounted_bytes, 0);
-        });
-    }
-}
-
-#[test]
-fn throttled_connection_keeps_its_streams_going_and_gets_its_window_back() {
-    on_both_threads(|| {
-        limit_memory(2 << 20);
-        let mut node = Node::new();
-        let client = node.connect(WINDOW);
-        let (keep_alive, watch) =
-            (node.open_stream(client, KEEP_ALIVE, &[]), node.open_stream(client, WATCH, &[]));
-        // This uses up more of the window than a throttled stream has.
-        (0..1000).for_each(|id| node.send_message(client, keep_alive, &pb::LeaseKeepAliveRequest { id }));
-        node.block_wal(true);
-        let uploads = start_uploads(&mut node, client, 8, 200_000);
-        node.run_until_idle();
-        (0..2000).for_each(|id| node.send_message(client, keep_alive, &pb::LeaseKeepAliveRequest { id }));
-        node.send_message(client, watch, &create(&"k".repeat(5000)));
-        node.run_until_idle();
-        assert_eq!(node.messages::<pb::LeaseKeepAliveResponse>(client, keep_alive).len(), 3000);
-        node.block_wal(false);
-        node.run_until_idle();
-        assert_succeeded(&mut node, client, &uploads);
-        assert!(node.messages::<pb::WatchResponse>(client, watch)[0].created);
-        node.advance_time(Duration::from_secs(2));
-        node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
-        let settings = node.write(client, |http2| http2.server_settings.clone());
-        let windows =
-            settings.iter().filter(|(id, _)| *id == setting::INITIAL_WINDOW_SIZE).map(|(_, bytes)| *bytes);
-        assert_eq!(windows.collect::<Vec<u32>>(), [1024, 65_535]);
-    });
-}
-
-/// Starts three puts of 1 MB that never continue.
-fn stall_uploads(node: &mut Node, host: u8) {
-    let prefix = [&[0][..], &1_000_000u32.to_be_bytes(), &[0]].concat();
-    let client = connect(node, host);
-    for _ in 0..3 {
-        let stream = node.open_stream(client, PUT, &[]);
-        node.push_body(client, stream, &prefix, false);
-    }
-}
-
-#[test]
-fn client_within_its_equal_part_does_not_wait_for_the_stalled_uploads_of_others() {
-    on_both_threads(|| {
-        limit_memory(8 << 20);
-        let mut node = Node::new();
-        (10..20).for_each(|host| stall_uploads(&mut node, host));
-        let client = connect(&mut node, 1);
-        let uploads = start_uploads(&mut node, client, 20, 50_000);
-        node.run_until_idle();
-        assert_succeeded(&mut node, client, &uploads);
-    });
-}
-
-#[test]
-fn stalled_upload_delays_another_connection_of_its_client_by_a_second() {
-    on_both_threads(|| {
-        limit_memory(8 << 20);
-        let mut node = Node::new();
-        (0..if ON_FRONTEND.get() { 1 } else { 2 }).for_each(|_| stall_uploads(&mut node, 1));
-        let client = connect(&mut node, 1);
-        let uploads = start_uploads(&mut node, client, 1, 100_000);
-        node.run_until_idle();
-        assert_eq!(ended(&mut node, client, &uploads), 0);
-        node.advance_time(Duration::from_secs(1));
-        node.run_until_idle();
-        assert_succeeded(&mut node, client, &uploads);
-    });
-}
-
-#[test]
-fn only_requests_that_cannot_wait_for_other_clients_keep_their_reservation_over_http2() {
-    let keeps = service::http::gateway::keeps_reservation;
-    assert!(keeps("/v3/kv/put") && keeps("/v3beta/election/proclaim?a=b"));
-    for target in ["/v3/lock/lock", "/v3/election/campaign?a=b", "/v3/lock/%6cock", "/v3/none", "/metrics"] {
-        assert!(!keeps(target), "{target}");
-    }
-}
-
-#[test]
 fn queued_writes_time_out_together_if_none_succeeds() {
     on_both_threads(|| {
         let mut node = Node::with(|config| config.raft.uncommitted_bytes_max = 64 << 10);
@@ -254,45 +136,23 @@ fn queued_writes_time_out_together_if_none_succeeds() {
 }
 
 #[test]
-fn clients_that_reserve_memory_and_stall_do_not_shut_others_out() {
-    on_both_threads(|| {
-        limit_memory(8 << 20);
-        let mut node = Node::new();
-        (10..20).for_each(|host| stall_uploads(&mut node, host));
-        let client = connect(&mut node, 1);
-        let uploads = start_uploads(&mut node, client, 1, 900_000);
-        for _ in 0..2 {
-            node.run_until_idle();
-            node.advance_time(Duration::from_secs(1));
-        }
-        node.run_until_idle();
-        assert_succeeded(&mut node, client, &uploads);
-    });
-}
-
-#[test]
-fn message_times_out_only_if_it_has_credit_and_makes_no_progress() {
+fn message_times_out_only_if_it_makes_no_progress() {
     limit_memory(1 << 20);
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let body = frame_message(&put("key", &"v".repeat(100_000)).encode_to_vec(), false);
-    let [slow, waiting] = [(); 2].map(|()| node.open_stream(client, PUT, &[]));
+    let slow = node.open_stream(client, PUT, &[]);
     node.push_body(client, slow, &body[..10], false);
-    // If this stream used up its window, the pauses of the other one would count as a deadlock.
-    node.push_body(client, waiting, &body[..10], false);
     for part in body[10..].chunks(20_000).take(3) {
         node.push_body(client, slow, part, false);
         node.advance_time(abuse::MESSAGE_TIME_MAX);
         node.run_until_idle();
-        assert_eq!(ended(&mut node, client, &[slow, waiting]), 0);
+        assert_eq!(ended(&mut node, client, &[slow]), 0);
     }
     node.push_body(client, slow, &body[60_010..60_020], false);
     node.advance_time(abuse::MESSAGE_TIME_MAX);
     node.run_until_idle();
     assert_eq!(node.take_response::<()>(client, slow), Err(failure(4, abuse::MESSAGE_TIMEOUT)));
-    node.push_body(client, waiting, &body[10..], true);
-    node.run_until_idle();
-    assert_succeeded(&mut node, client, &[waiting]);
 }
 
 #[test]
@@ -479,77 +339,4 @@ fn scans_take_turns_by_client_and_not_by_call() {
         assert!(iterations_until_end(&mut node, other, list) <= 3);
         assert_eq!(ended(&mut node, offender, &flood), 0);
     });
-}
-
-/// Returns a node with 4 MB of values, and a client whose responses are limited only by the window of its connection.
-/// The test must open that window.
-fn node_with_slow_client() -> (Node, usize) {
-    let mut node = Node::new();
-    let writer = node.connect(WINDOW);
-    fill(&mut node, writer, 400, 10_000);
-    let client = node.connect(1 << 30);
-    node.set_window_updates(client, false);
-    (node, client)
-}
-
-#[test]
-fn lists_and_a_snapshot_share_a_slow_connection_and_let_small_responses_pass() {
-    for step in [16 << 10, 50 << 10, 200 << 10] {
-        on_both_threads(|| {
-            let (mut node, client) = node_with_slow_client();
-            let [first, second] = [(); 2].map(|()| node.send(client, RANGE, &range("k", "l")));
-            let snapshot = node.send(client, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
-            for _ in 0..(3 << 20) / step {
-                node.run_until_idle();
-                node.write(client, |http2| http2.grant(0, step));
-            }
-            let lens = [first, second, snapshot].map(|stream| node.stream(client, stream).body.len());
-            let total: usize = lens.iter().sum();
-            assert!(lens.iter().all(|len| *len > total / 10), "{lens:?} bytes in steps of {step}");
-
-            let small = node.send(client, RANGE, &get("absent"));
-            node.run_until_idle();
-            node.write(client, |http2| http2.grant(0, step));
-            node.run_until_idle();
-            assert_succeeded(&mut node, client, &[small]);
-        });
-    }
-}
-
-#[test]
-fn small_responses_that_saturate_a_connection_do_not_stop_a_watch_a_list_or_a_snapshot() {
-    for step in [16 << 10, 50 << 10, 200 << 10] {
-        on_both_threads(|| {
-            let (mut node, client) = node_with_slow_client();
-            let watch = node.open_stream(client, WATCH, &[]);
-            let replay = pb::WatchCreateRequest {
-                key: "k".into(),
-                range_end: "l".into(),
-                start_revision: 1,
-                ..Default::default()
-            };
-            let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(replay));
-            node.send_message(client, watch, &pb::WatchRequest { request_union });
-            let list = node.send(client, RANGE, &range("k", "l"));
-            let snapshot = node.send(client, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
-
-            let page = pb::RangeRequest { limit: 1, ..range("k", "l") };
-            let mut pages = Vec::new();
-            let mut lens_after = |bytes: u32| {
-                for _ in 0..bytes / step {
-                    pages.retain(|&stream| node.stream(client, stream).end.is_none());
-                    pages.extend(burst(&mut node, client, RANGE, &[], &page, 50 - pages.len()));
-                    node.run_until_idle();
-                    node.write(client, |http2| http2.grant(0, step));
-                    node.run_until_idle();
-                }
-                [watch, list, snapshot].map(|stream| node.stream(client, stream).body.len())
-            };
-            let (before, after) = (lens_after(2 << 20), lens_after(4 << 20));
-            assert!(
-                before.iter().zip(&after).all(|(before, after)| before < after),
-                "{before:?} and then {after:?} bytes in steps of {step}"
-            );
-        });
-    }
 }

@@ -116,7 +116,8 @@ fn slow_reader_of_a_snapshot_holds_bounded_memory_and_delays_nobody() {
     let stream = node.send(slow, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
     node.run_until_idle();
     let held = node.buffered_bytes(slow);
-    assert!((1..128 << 10).contains(&held), "{held} bytes are held");
+    // This includes the buffers of the snapshot on the replica thread.
+    assert!((1..192 << 10).contains(&held), "{held} bytes are held");
     node.call::<pb::PutResponse>(other, PUT, &put("a", "1")).unwrap();
     assert_eq!(node.buffered_bytes(slow), held);
     node.open_windows(slow, stream, 20_000);

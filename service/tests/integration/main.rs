@@ -15,7 +15,6 @@ mod cold_store;
 mod contenders;
 mod corruption;
 mod costly_requests;
-mod credit;
 mod defragment;
 mod fairness;
 mod forward;
@@ -36,10 +35,12 @@ mod memory;
 mod node;
 mod quota;
 mod read_cost;
+mod sharing;
 mod shedding;
 mod shutdown;
 mod startup;
 mod suspend;
+mod uploads;
 mod urgent_reclaim;
 mod usage;
 mod version;
@@ -589,7 +590,6 @@ fn responses_blocked_by_flow_control_are_not_buffered() {
     let held = node.buffered_bytes(reader);
     assert!((100 * CALLS..1000 * CALLS).contains(&held), "{held} bytes are buffered for {CALLS} responses");
     // The limit on stream resets applies only to recent calls, so let these calls age before cancelling them.
-    node.advance_time(net::h2::abuse::RESET_AGE_MAX);
     for stream in many {
         node.cancel(reader, stream);
     }

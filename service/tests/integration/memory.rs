@@ -3,10 +3,14 @@
 use std::sync::Arc;
 
 use net::pb::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
+use prost::Message;
+use service::ClientMemory;
+use service::stats::Usage;
+use test_client::grpc::frame_message;
 
+use super::fairness::limit_memory;
 use super::node::{CLIENT_MEMORY, Node, ON_FRONTEND};
 use super::{PUT, RANGE, TXN, WINDOW, fill, get, put, put_op, range};
-use service::ClientMemory;
 
 const LIMIT_BYTES: usize = 64 << 10;
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -188,17 +192,67 @@ fn response_that_is_built_during_apply_is_dropped_but_its_write_takes_effect() {
 }
 
 #[test]
-fn sorted_range_counts_towards_the_total_but_not_towards_its_connection() {
+fn sorted_range_is_charged_to_its_client() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     fill(&mut node, client, 1000, 100);
     let sorted = pb::RangeRequest { sort_order: 1, sort_target: 4, ..range("k", "l") };
     let stream = node.send(client, RANGE, &sorted);
-    let (mut accounted_max, mut buffered_max) = (0, 0);
+    let mut accounted_max = 0;
     while node.run_once() {
         accounted_max = accounted_max.max(node.dispatcher.usage().accounted_bytes);
-        buffered_max = buffered_max.max(node.buffered_bytes(client));
     }
-    assert!(accounted_max > 150_000 && buffered_max < 10_000, "{accounted_max} and {buffered_max} bytes");
+    assert!(accounted_max > 150_000, "{accounted_max} bytes");
     assert_eq!(node.take_response::<pb::RangeResponse>(client, stream).unwrap().kvs.len(), 1000);
+}
+
+/// jetcd leaves a half-closed stream behind for each watcher that it closes.
+#[test]
+fn connection_may_have_very_many_streams_and_releases_them_in_slices() {
+    const COUNT: usize = 40_000;
+    let mut node = Node::new();
+    let client = node.connect(WINDOW);
+    for _ in 0..COUNT {
+        let stream = node.open_stream(client, WATCH, &[]);
+        node.half_close(client, stream);
+    }
+    node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap();
+    assert_eq!(node.open_calls(), COUNT);
+    node.close(client);
+    node.run_once();
+    assert!((1..COUNT / 2).contains(&node.open_calls()));
+    node.run_until_idle();
+    assert_eq!(node.dispatcher.usage(), Usage::default());
+}
+
+#[test]
+fn stream_may_have_very_many_unread_responses_and_releases_its_watchers_in_slices() {
+    const COUNT: usize = 70_000;
+    let mut node = Node::new();
+    let (client, writer) = (node.connect(0), node.connect(WINDOW));
+    let stream = node.open_stream(client, WATCH, &[]);
+    node.push_body(
+        client,
+        stream,
+        &frame_message(&create_watcher().encode_to_vec(), false).repeat(COUNT),
+        false,
+    );
+    assert_eq!(node.dispatcher.usage().watchers, COUNT);
+    node.cancel(client, stream);
+    assert!((COUNT / 2..COUNT).contains(&node.dispatcher.usage().watchers));
+    node.call::<pb::PutResponse>(writer, PUT, &put("a", "1")).unwrap();
+    assert_eq!(node.dispatcher.usage(), Usage::default());
+}
+
+#[test]
+fn eviction_ends_a_bounded_number_of_calls_at_a_time_and_keeps_the_connection() {
+    const COUNT: usize = 32 << 10;
+    let memory = limit_memory(COUNT * net::h2::abuse::STREAM_COST_BYTES);
+    let mut node = Node::new();
+    let client = node.connect(WINDOW);
+    for _ in 0..=COUNT {
+        node.open_stream(client, WATCH, &[]);
+    }
+    assert!((COUNT / 3..COUNT).contains(&node.open_calls()) && !memory.is_exceeded());
+    assert_eq!(node.dispatcher.connections_mut().admission_mut().poll_evicted(), None);
 }

@@ -59,6 +59,8 @@ fn shared_secret() -> Jwt {
 pub(crate) struct Member(pub Rc<RefCell<Node>>);
 
 impl gateway::Host for Member {
+    type Thread = ();
+
     fn call_local(&self, path: &str, metadata: grpc::Metadata) -> Result<grpc::LocalCall, grpc::Status> {
         let node = &mut *self.0.borrow_mut();
         node.dispatcher.connections_mut().call_local(
@@ -68,11 +70,13 @@ impl gateway::Host for Member {
         )
     }
 
-    async fn in_background<T: Send + 'static>(
-        &self,
-        _: &grpc::LocalCall,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
+    fn open_request(&self) -> grpc::LocalCall {
+        self.0.borrow_mut().dispatcher.connections_mut().open_http_request(None)
+    }
+
+    async fn wait_for_thread(&self, _: &grpc::LocalCall) {}
+
+    async fn run_on<T: Send + 'static>(&self, (): (), work: impl FnOnce() -> T + Send + 'static) -> T {
         work()
     }
 }
@@ -458,6 +462,21 @@ impl Node {
     /// Stops flushing a client's connection.
     pub(crate) fn fill_socket(&mut self, client: usize) {
         self.clients[client].is_socket_full = true;
+    }
+
+    /// Lets the full socket of a client take the frames that begin within the next `bytes` bytes.
+    pub(crate) fn read_full_socket(&mut self, client: usize, bytes: usize) {
+        let conn = self.clients[client].conn;
+        let output =
+            with_dispatcher!(self, |dispatcher, store| dispatcher.output(conn, store)).unwrap().to_vec();
+        let mut len = 0;
+        for frame in frame::split(&output) {
+            len += if len < bytes { h2::frame::HEAD_LEN + frame.payload.len() } else { 0 };
+        }
+        self.clients[client].receive(&output[..len]);
+        self.dispatcher.connections_mut().consume_output(self.now, conn, len);
+        self.dispatcher.on_socket_writable(conn);
+        while self.send_frames(client) {}
     }
 
     /// Increases the flow-control windows of the connection and of one of its streams.

@@ -195,3 +195,26 @@ fn watcher_that_catches_up_at_once_survives_urgent_reclaim() {
     assert_eq!(responses.iter().map(|response| response.events.len()).sum::<usize>(), KEYS);
     assert!(scenario.is_reclaimed() && !responses.iter().any(|response| response.canceled));
 }
+
+#[test]
+fn responses_that_wait_for_their_turn_on_a_slow_connection_are_completed() {
+    super::fairness::on_both_threads(|| {
+        let mut node = Node::new();
+        let (operator, reader) = (node.connect(WINDOW), node.connect(1 << 30));
+        node.set_window_updates(reader, false);
+        fill(&mut node, operator, KEYS, 6000);
+        let stream = node.send(reader, "/etcdserverpb.Maintenance/Snapshot", &());
+        let mut streams: Vec<u32> = (0..8).map(|_| node.send(reader, RANGE, &range("k", "l"))).collect();
+        streams.push(stream);
+        fill(&mut node, operator, KEYS, 1);
+        let mut scenario = Scenario { node, operator, reader, stream };
+        scenario.compact(true);
+        // Each stream has a turn every four and a half seconds.
+        for _ in 0..200 {
+            scenario.node.write(reader, |http2| http2.grant(0, 16 << 10));
+            scenario.run_for(Duration::from_millis(500));
+        }
+        super::fairness::assert_succeeded(&mut scenario.node, reader, &streams);
+        assert!(scenario.is_reclaimed());
+    });
+}

@@ -39,7 +39,7 @@ impl TaskHost {
         self.dispatcher().connections_mut().call_local(self.now.get(), path, caller)
     }
 
-    fn dispatcher(&self) -> RefMut<'_, Dispatcher> {
+    pub(crate) fn dispatcher(&self) -> RefMut<'_, Dispatcher> {
         self.dispatcher.borrow_mut()
     }
 }

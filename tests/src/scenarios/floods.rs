@@ -23,8 +23,8 @@ use crate::harness::wire::{
 pub struct Flood {
     /// The name of the limit, as it appears in the report.
     pub name: &'static str,
-    /// The reason that the server must log. It is `None` if a short run does not last long enough to require
-    /// one.
+    /// The reason that the server must log. It is `None` if the client's share of the thread contains the flood, or if a
+    /// short run does not last long enough to require one.
     pub reason: Option<&'static str>,
     /// Sends the traffic to the address until the flag is set.
     run: fn(SocketAddr, &AtomicBool) -> io::Result<()>,
@@ -32,14 +32,14 @@ pub struct Flood {
 
 /// All patterns, in the order in which they run.
 pub const FLOODS: &[Flood] = &[
-    Flood { name: "client resets", reason: Some("too_many_resets"), run: client_resets },
-    Flood { name: "server resets", reason: Some("too_many_resets"), run: server_resets },
+    Flood { name: "client resets", reason: None, run: client_resets },
+    Flood { name: "server resets", reason: None, run: server_resets },
     Flood { name: "CONTINUATION frames", reason: Some("too_many_continuations"), run: continuation_frames },
     Flood { name: "SETTINGS frames", reason: Some("too_many_settings"), run: settings_frames },
     Flood { name: "PING frames", reason: Some("too_many_pings"), run: ping_frames },
-    Flood { name: "idle frames", reason: Some("too_many_idle_frames"), run: idle_frames },
-    Flood { name: "WINDOW_UPDATE frames", reason: Some("too_many_window_updates"), run: window_updates },
-    Flood { name: "header list size", reason: Some("too_many_resets"), run: header_list_size },
+    Flood { name: "idle frames", reason: None, run: idle_frames },
+    Flood { name: "WINDOW_UPDATE frames", reason: None, run: window_updates },
+    Flood { name: "header list size", reason: Some("header list too large"), run: header_list_size },
     Flood { name: "message size", reason: None, run: message_size },
     Flood { name: "queued responses", reason: None, run: queued_responses },
     Flood { name: "unsent output", reason: None, run: unsent_output },
@@ -51,8 +51,7 @@ pub const FLOODS: &[Flood] = &[
 /// The key of a large value, which makes responses expensive.
 const LARGE_KEY: &str = "long";
 const LARGE_VALUE_LEN: usize = 60_000;
-/// The number of calls that a pattern opens on one connection. The connection's memory limit allows twice as
-/// many.
+/// The number of calls that a pattern opens on one connection.
 const CALLS: u32 = 16_000;
 /// The number of bytes per write.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -81,7 +80,7 @@ impl FloodedServer {
     /// Fails if `binary` is not Kontiki, or if the server does not start or serve.
     pub fn start(binary: &Binary) -> Result<FloodedServer> {
         ensure!(binary.is_kontiki()?, "floods are only sent to Kontiki, not to {}", binary.path.display());
-        let server = Server::start(binary, &[])?;
+        let server = Server::start(binary, &["--kontiki-client-memory-bytes=67108864"])?;
         expect_ok(Client::open(server.client())?.put(LARGE_KEY.as_bytes(), &vec![b'v'; LARGE_VALUE_LEN]))?;
         let idle_clients =
             (0..IDLE_CONNECTIONS).map(|_| Client::open(server.client())).collect::<io::Result<_>>()?;
@@ -221,14 +220,14 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const CANCEL: [u8; 4] = 8u32.to_be_bytes();
 
-/// Exceeds the limit on streams that the client resets.
+/// Resets every stream at once.
 fn client_resets(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     flood(address, done, |round| {
         streams(round, |id| Ok([large_get(id)?, frame(FrameKind::RstStream, 0, id, CANCEL)].concat()))
     })
 }
 
-/// Exceeds the limit on streams that the server resets because of the client's errors.
+/// Makes the server reset every stream because of an error.
 fn server_resets(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     flood(address, done, |round| {
         streams(round, |id| Ok([large_get(id)?, frame(FrameKind::WindowUpdate, 0, id, [0; 4])].concat()))
@@ -254,7 +253,7 @@ fn ping_frames(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     flood(address, done, |_| Ok(frame(FrameKind::Ping, 0, 0, *b"flooding").repeat(4000)))
 }
 
-/// Exceeds the rate limit on frames that carry no work.
+/// Sends frames that carry no work.
 fn idle_frames(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     flood(address, done, |round| {
         let start = if round == 0 { call_headers(PUT, 1)? } else { Vec::new() };
@@ -262,7 +261,7 @@ fn idle_frames(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     })
 }
 
-/// Exceeds the rate limit on WINDOW_UPDATE frames.
+/// Opens the window one byte at a time.
 fn window_updates(address: SocketAddr, done: &AtomicBool) -> io::Result<()> {
     flood(address, done, |_| Ok(frame(FrameKind::WindowUpdate, 0, 0, 1u32.to_be_bytes()).repeat(5000)))
 }

@@ -68,7 +68,13 @@ struct Boundary {
     remedy: &'static str,
 }
 
-const BOUNDARIES: [Boundary; 8] = [
+const BOUNDARIES: [Boundary; 9] = [
+    Boundary {
+        inside: &["service/src/limits/"],
+        except: &[],
+        words: &["connections::", "calls::"],
+        remedy: "a limit never sees a connection or a call; pass in IDs and numbers, and return a decision",
+    },
     Boundary {
         inside: &["raft/src/"],
         except: &[],

@@ -9,13 +9,14 @@ use super::frame::{self, PREFIX_LEN};
 use super::gzip;
 use super::http::{HttpRequest, HttpRequests};
 use super::metadata::{Metadata, MethodId, Route};
-use super::stats::{CallStats, CallTimings, Resource};
+use super::stats::{CallStats, CallTimings};
 use super::status::{Code, Status, percent_encoded};
 use crate::h2::{self, Connection, ConnectionError, Reason};
 use crate::hpack::encode::Field;
 use crate::usage::{CallOrigin, ClientInfo};
-use std::collections::VecDeque;
+use std::collections::{BinaryHeap, VecDeque};
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 /// The configuration of a [`Server`].
@@ -96,8 +97,8 @@ pub struct Server {
     http_requests: HttpRequests,
     /// The call whose inbox may contain another complete message.
     draining: Option<CallId>,
-    /// The calls that have been granted credit for a complete message, which has not been delivered yet.
-    granted: VecDeque<CallId>,
+    /// See [`Server::unanswered_bytes`].
+    unanswered_bytes: usize,
     /// The call whose message the last event borrowed from a buffer. The next poll frees that message.
     borrowed: Option<CallId>,
     /// Buffer for a request message after decompression.
@@ -126,7 +127,7 @@ impl Server {
             cancelled: VecDeque::new(),
             http_requests: HttpRequests::default(),
             draining: None,
-            granted: VecDeque::new(),
+            unanswered_bytes: 0,
             borrowed: None,
             inflated: Vec::new(),
             uncompressed: Vec::new(),
@@ -156,71 +157,31 @@ impl Server {
         self.http.wants_input()
     }
 
-    /// Returns the HTTP/2 connection, through which the caller limits the work and the credit for the
+    /// Returns the HTTP/2 connection, through which the caller limits the work for the
     /// client's input. It must not be used to read frames or to send responses.
     #[inline]
     pub fn http(&mut self) -> &mut Connection {
         &mut self.http
     }
 
-    /// Grants the credit of [`Connection::next_credit_request`]. If `has_waited` is set, the call counts as
-    /// slowed down. Returns whether [`Self::poll_event`] must be called even if no more input arrives.
-    pub fn grant_credit(&mut self, has_waited: bool) -> bool {
-        let Some((stream, was_held)) = self.http.grant_credit() else { return false };
-        let id = CallId(stream);
-        match live_call_mut(&mut self.calls, id) {
-            _ if !has_waited => {}
-            Some(call) => (call.checked_len, call.timings.slowed_by) = (None, Some(Resource::Memory)),
-            None => self.http_requests.on_credit(id),
-        }
-        self.granted.extend(was_held.then_some(id));
-        was_held
-    }
-
-    /// Ends the call of [`Connection::next_credit_request`] in a way that clients report as `UNAVAILABLE`.
-    pub fn refuse_credit(&mut self) {
-        let Some(id) = self.http.next_waiting_stream().map(CallId) else { return };
-        self.http.record_limit(h2::abuse::TOO_MANY_UPLOADS);
-        match live_call(&self.calls, id).map(|call| call.phase) {
-            // Earlier messages of a streaming call have had an effect, which `REFUSED_STREAM` would deny.
-            Some(CallPhase::Reported) => {
-                self.abort(id, &Status::new(Code::Unavailable, h2::abuse::TOO_MANY_UPLOADS))
-            }
-            Some(_) => self.refuse(id),
-            None if self.http_requests.is_incomplete(id) => {
-                self.http.reset(id.0, Reason::RefusedStream);
-                self.http_requests.end(id, &mut self.http);
-            }
-            None => {}
-        }
-        // The peer must discard the rest of the request, even if the status still waits behind response data.
-        let reason = if self.http.queued(id.0) > 0 { Reason::EnhanceYourCalm } else { Reason::NoError };
-        self.http.reset(id.0, reason);
-    }
-
-    /// Returns [`Connection::credit_use`].
-    #[inline]
-    pub fn credit_use(&self) -> h2::CreditUse {
-        self.http.credit_use()
-    }
-
-    /// Returns [`Connection::uses_credit`].
-    #[inline]
-    pub fn uses_credit(&self) -> bool {
-        self.http.uses_credit()
-    }
-
-    /// Passes the request of a call to [`Connection::count_unanswered`].
+    /// Counts the complete request of a call in [`Self::unanswered_bytes`] until its response begins.
     #[inline]
     pub fn count_unanswered(&mut self, id: CallId) {
-        if let Some(call) = live_call(&self.calls, id) {
-            self.http.count_unanswered(id.0, call.request_bytes);
+        if let Some(call) = live_call_mut(&mut self.calls, id).filter(|call| call.unanswered_bytes == 0) {
+            call.unanswered_bytes = call.request_bytes + h2::abuse::STREAM_COST_BYTES;
+            self.unanswered_bytes += call.unanswered_bytes;
         }
     }
 
-    /// Releases the reservation of a call whose response may not come for a long time.
-    pub fn release_credit(&mut self, id: CallId) {
-        self.http.end_message(id.0, 0);
+    /// Returns the memory of the requests that [`Self::count_unanswered`] counts, and of their streams, in bytes.
+    #[inline]
+    pub fn unanswered_bytes(&self) -> usize {
+        self.unanswered_bytes
+    }
+
+    /// Returns whether the server waits for the rest of any request message. It visits every call.
+    pub fn has_incomplete_request(&self) -> bool {
+        self.calls.iter().any(|call| !call.inbox.is_empty() || self.http_requests.is_incomplete(call.id))
     }
 
     /// Sends the message that `encode` appends and ends the call successfully. Returns `false` if the call
@@ -330,6 +291,7 @@ impl Server {
     pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
         let Some(call) = live_call_mut(&mut self.calls, id) else { return false };
         call.end(status.code, &self.stats);
+        self.unanswered_bytes -= std::mem::take(&mut call.unanswered_bytes);
         if call.message_left > 0 {
             // Trailers would truncate the message, which a client could mistake for success or report as a
             // confusing error. A client whose deadline has passed reports `CANCEL` as a timeout.
@@ -351,6 +313,7 @@ impl Server {
     pub fn refuse(&mut self, id: CallId) {
         let Some(call) = live_call_mut(&mut self.calls, id) else { return };
         call.end(Code::Unavailable, &self.stats);
+        self.unanswered_bytes -= std::mem::take(&mut call.unanswered_bytes);
         self.http.reset(id.0, Reason::RefusedStream);
         call.release(&mut self.http);
     }
@@ -360,7 +323,7 @@ impl Server {
     ///
     /// Such requests occur only if [`h2::Config::serves_http`] is set.
     pub fn poll_http_request(&mut self) -> Option<HttpRequest> {
-        self.http_requests.poll()
+        self.http_requests.poll(&mut self.http)
     }
 
     /// Sends the response headers for a non-gRPC HTTP request. The first of `fields` must be `:status`.
@@ -370,14 +333,16 @@ impl Server {
         }
     }
 
-    /// Sends part of the body of a non-gRPC HTTP response, queueing what flow control does not allow yet (see
-    /// [`Self::queued`]). Returns `false` if the stream was reset or the response has ended.
-    pub fn push_http_body(&mut self, id: CallId, body: &[u8]) -> bool {
-        let is_writable = self.http.is_writable(id.0);
-        if is_writable && !body.is_empty() {
-            self.http.send_data(id.0, |out| out.extend_from_slice(body));
-        }
-        is_writable
+    /// Sends part of the body of a non-gRPC HTTP response, and queues what cannot be sent yet. The caller should wait
+    /// for [`Self::poll_http_writable`] before it sends another part.
+    pub fn push_http_body(&mut self, id: CallId, part: &[u8]) {
+        self.http_requests.send(id, part, &mut self.http);
+    }
+
+    /// Polls until a non-gRPC HTTP response may continue. Returns `false` if its stream has been reset. The task is also
+    /// woken if that happens later, or if the server is dropped.
+    pub fn poll_http_writable(&mut self, id: CallId, context: &mut Context<'_>) -> Poll<bool> {
+        self.http_requests.poll_writable(id, context)
     }
 
     /// Ends a non-gRPC HTTP response and releases the memory accounted for its request.
@@ -388,13 +353,9 @@ impl Server {
         self.http_requests.end(id, &mut self.http);
     }
 
-    /// Ends a non-gRPC HTTP request without a response, and starts a graceful shutdown. This is the counterpart of
-    /// closing an HTTP/1 connection, and leaves it open whether the request has had an effect.
-    pub fn abandon_http_request(&mut self, now: Instant, id: CallId) {
-        self.http.shutdown(now);
-        if self.http.is_writable(id.0) {
-            self.http.reset(id.0, Reason::Cancel);
-        }
+    /// Ends a non-gRPC HTTP request by resetting its stream, so that the client cannot take its response for complete.
+    pub fn reset_http_request(&mut self, id: CallId, reason: Reason) {
+        self.http.reset(id.0, reason);
         self.http_requests.end(id, &mut self.http);
     }
 
@@ -405,11 +366,35 @@ impl Server {
         }
     }
 
-    /// Returns the next writable call in round-robin order, and the number of bytes that it should send. A
-    /// call is reported once each time it is registered.
+    /// Lets the responses of a call take every second turn, however many others wait.
+    pub fn set_urgent(&mut self, id: CallId) {
+        self.http.set_urgent(id.0);
+    }
+
+    /// Sends queued data until it is the turn of a call that has asked to produce some. Returns that call and the number
+    /// of bytes that it should send now. A call is reported once each time it is registered.
     pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+        self.peek_writable()?;
         let (stream, budget) = self.http.poll_writable()?;
         Some((CallId(stream), budget))
+    }
+
+    /// Works like [`Self::poll_writable`], but the call keeps its turn, and all others wait behind it.
+    #[inline]
+    pub fn peek_writable(&mut self) -> Option<CallId> {
+        loop {
+            let id = CallId(self.http.peek_writable()?);
+            if self.is_live(id) {
+                return Some(id);
+            }
+            self.http.poll_writable();
+            self.http_requests.on_turn(id);
+        }
+    }
+
+    /// Returns [`Connection::blocked_position`] for a call.
+    pub fn blocked_position(&mut self, id: CallId) -> Option<u64> {
+        self.http.blocked_position(id.0)
     }
 
     /// Returns the number of response bytes queued for the call. A response stream should pause while this is
@@ -470,37 +455,51 @@ impl Server {
     /// Returns an error if the connection itself timed out. See [`Connection::handle_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
         self.http.handle_timeout(now)?;
-        let mut ended = false;
-        while let Some(id) = self.deadlines.poll_due(now) {
+        let mut ended = 0;
+        while ended < EXPIRED_CALLS_MAX
+            && let Some(id) = self.deadlines.poll_due(now)
+        {
             if self.is_live(id) {
                 self.abort(id, &Status::new(Code::DeadlineExceeded, DEADLINE_TEXT));
-                ended = true;
+                ended += 1;
             }
         }
-        Ok(self.expire_incomplete_messages(now) || ended)
+        Ok(self.expire_incomplete_messages(now) || ended > 0)
     }
 
-    /// Aborts calls with `status`, largest first, until [`Self::memory_bytes`] is at most `target_bytes` or no
-    /// call is left. Unsent output stays in memory, so the target may not be reached.
-    pub fn abort_largest_calls(&mut self, target_bytes: usize, status: &Status) {
-        let live = self.calls.iter().filter(|call| call.phase != CallPhase::Done);
-        let mut calls: Vec<_> = live
-            .map(|call| (call.accounted_bytes + call.exempt_bytes + self.http.queued(call.id.0), call.id))
-            .collect();
-        calls.sort_by_key(|&(bytes, _)| bytes);
+    /// Aborts calls with `status`, largest first, until [`Self::memory_bytes`] is at most `target_bytes`, no call is
+    /// left, or `count_max` calls have ended. Returns their number. Unsent output stays in memory.
+    pub fn abort_largest_calls(&mut self, target_bytes: usize, count_max: usize, status: &Status) -> usize {
+        let mut calls = Vec::new();
+        for call in &self.calls {
+            let queued = self.http.queued(call.id.0);
+            let held = match call.phase {
+                CallPhase::Done => self.http_requests.memory_bytes(call.id),
+                CallPhase::Receiving | CallPhase::Reported => Some(call.accounted_bytes),
+            };
+            if held.is_some() || queued > 0 {
+                calls.push((held.unwrap_or(0) + queued, call.id.to_u64()));
+            }
+        }
+        let mut calls = BinaryHeap::from(calls);
         self.http.record_limit(h2::abuse::MEMORY_FULL_ALL);
+        let mut count = 0;
         while self.memory_bytes() > target_bytes
+            && count < count_max
             && let Some((_, id)) = calls.pop()
         {
+            let id = CallId::from_u64(id);
             // The status cannot overtake response data. gRPC clients report this reset as `RESOURCE_EXHAUSTED`.
-            if self.is_sending_message(id) {
-                self.http.reset(id.0, Reason::EnhanceYourCalm);
+            if self.is_sending_message(id) || !self.is_live(id) {
+                self.reset_http_request(id, Reason::EnhanceYourCalm);
             }
             self.abort(id, status);
             // Close the stream now, instead of waiting for the client to read it or to end its request.
             let reason = if self.http.queued(id.0) > 0 { Reason::EnhanceYourCalm } else { Reason::NoError };
             self.http.reset(id.0, reason);
+            count += 1;
         }
+        count
     }
 
     /// Returns the next aborted call that has not been reported, without waiting for more input. The call is
@@ -525,11 +524,20 @@ impl Server {
         self.http.close(reason, debug_data);
     }
 
-    /// Records that the socket has closed, and counts all calls in flight as cancelled.
-    pub fn on_closed(&mut self) {
-        for call in self.calls.iter_mut().filter(|call| call.phase != CallPhase::Done) {
-            call.end(Code::Canceled, &self.stats);
+    /// Cancels calls after the socket has closed, and lowers `count_left` for each slot that it frees. Returns `false` if
+    /// that number ran out first. [`Self::poll_cancelled`] reports the calls. The server must get no more input.
+    pub fn cancel_calls(&mut self, count_left: &mut usize) -> bool {
+        while *count_left > 0
+            && let Some(id) = self.calls.last().map(|call| call.id)
+        {
+            *count_left -= 1;
+            self.http.discard(id.0);
+            if self.on_reset(id).is_some() {
+                self.cancelled.push_back(id);
+            }
+            self.calls.pop();
         }
+        self.calls.is_empty()
     }
 
     /// Returns whether a graceful shutdown has completed.
@@ -561,30 +569,13 @@ impl Server {
         len <= SMALL_RESPONSE_BYTES_MAX || self.http.send_capacity(id.0) >= PREFIX_LEN + len
     }
 
-    /// Returns whether the client is holding up the call's response: the flow-control windows have no room for
-    /// a full frame, or the socket has not accepted earlier output.
-    pub fn is_blocked_by_client(&mut self, id: CallId) -> bool {
-        self.http.send_capacity(id.0) < h2::frame::PAYLOAD_LEN_MAX || self.http.output_len() > 0
-    }
-
-    /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It counts
-    /// towards the connection's limit until it is set again or the call ends.
+    /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It is part of
+    /// [`Self::memory_bytes`] until it is set again or the call ends.
     pub fn charge(&mut self, id: CallId, bytes: usize) {
-        self.set_charge(id, (bytes, 0));
-    }
-
-    /// Like [`Self::charge`], which it replaces, for the memory in which the call's response is computed. That
-    /// memory is exempt from the connection's limit, so that one large read does not make the connection refuse
-    /// other calls.
-    pub fn charge_working_memory(&mut self, id: CallId, bytes: usize) {
-        self.set_charge(id, (0, bytes));
-    }
-
-    fn set_charge(&mut self, id: CallId, charge: (usize, usize)) {
         if let Some(call) = live_call_mut(&mut self.calls, id)
-            && (call.charged_bytes, call.working_bytes) != charge
+            && call.charged_bytes != bytes
         {
-            (call.charged_bytes, call.working_bytes) = charge;
+            call.charged_bytes = bytes;
             call.account_memory(&mut self.http);
         }
     }
@@ -635,6 +626,7 @@ impl Server {
         let call = live_call_mut(&mut self.calls, id)?;
         if !call.headers_sent {
             call.headers_sent = true;
+            self.unanswered_bytes -= std::mem::take(&mut call.unanswered_bytes);
             let content_type = call.metadata.content_type();
             let fields =
                 [(":status", &b"200"[..]), ("content-type", content_type), ("grpc-encoding", b"gzip")];
@@ -645,12 +637,8 @@ impl Server {
     }
 
     /// Ends a call with `status`, and queues an [`Event::Cancelled`] if the call had been reported.
-    ///
-    /// # Panics
-    ///
-    /// May panic if `id` did not come from this server.
     pub fn abort(&mut self, id: CallId, status: &Status) {
-        let reported = self.calls[id.0.slot()].phase == CallPhase::Reported;
+        let reported = live_call(&self.calls, id).is_some_and(|call| call.phase == CallPhase::Reported);
         if self.finish(id, status) && reported {
             self.cancelled.push_back(id);
         }
@@ -685,6 +673,9 @@ fn trailers<'a>(status: &Status, message: &'a [u8]) -> [(&'static str, &'a [u8])
 /// The body of the response to a non-gRPC HTTP request on a gRPC-only HTTP/2 connection.
 const EXPLANATION: &[u8] = b"This port serves only gRPC over HTTP/2. \
       Use HTTP/1.1 (curl --http1.1) for /health, /version and /metrics.\n";
+
+/// The number of calls that one run of the timers ends for each kind of deadline. The others remain due.
+const EXPIRED_CALLS_MAX: usize = 4096;
 
 /// The fixed cost of compressing a message, in units of work.
 const DEFLATE_UNITS: usize = 256;

@@ -9,9 +9,9 @@ use super::super::frame::{self, PREFIX_LEN, Parsed};
 use super::super::gzip;
 use super::super::metadata::{self, MethodKind, RpcError};
 use super::super::status::{Code, Status};
-use super::{DEADLINE_TEXT, Event, Server, finish_trailers_only, finish_with_explanation};
+use super::{DEADLINE_TEXT, EXPIRED_CALLS_MAX, Event, Server, finish_trailers_only, finish_with_explanation};
 use crate::grpc::http::HttpRequest;
-use crate::h2::abuse::{MEMORY_FULL, MESSAGE_TIME_MAX, MESSAGE_TIMEOUT};
+use crate::h2::abuse::{MESSAGE_TIME_MAX, MESSAGE_TIMEOUT};
 use crate::h2::{self, ConnectionError};
 use crate::hpack::FieldName;
 use crate::usage::ClientInfo;
@@ -55,10 +55,6 @@ impl Server {
                     return Ok(Some(ready));
                 }
                 self.draining = None;
-            }
-            if let Some(id) = self.granted.pop_front() {
-                self.draining = Some(id);
-                continue;
             }
             if let Some(id) = self.cancelled.pop_front() {
                 return Ok(Some(ReadyEvent::Cancelled(id)));
@@ -189,18 +185,17 @@ impl Server {
 
     /// Aborts calls whose incomplete message has passed its deadline. Returns whether there were any.
     pub(super) fn expire_incomplete_messages(&mut self, now: Instant) -> bool {
-        let mut ended = false;
-        while let Some(id) = self.message_deadlines.poll_due(now) {
-            let is_waiting = self.http.is_waiting_for_credit(id.0);
+        let mut ended = 0;
+        while ended < EXPIRED_CALLS_MAX
+            && let Some(id) = self.message_deadlines.poll_due(now)
+        {
             let Some(call) = live_call_mut(&mut self.calls, id) else {
                 match self.http_requests.take_progress(id) {
-                    Some(has_progress) if has_progress || is_waiting => {
-                        self.add_message_deadline(now + MESSAGE_TIME_MAX, id)
-                    }
-                    Some(_) => {
+                    Some(true) => self.add_message_deadline(now + MESSAGE_TIME_MAX, id),
+                    Some(false) => {
                         self.http.record_limit(MESSAGE_TIMEOUT);
-                        self.http.reset(id.0, h2::Reason::Cancel);
-                        self.http_requests.end(id, &mut self.http);
+                        self.reset_http_request(id, h2::Reason::Cancel);
+                        ended += 1;
                     }
                     None => {}
                 }
@@ -210,7 +205,7 @@ impl Server {
                 CallPhase::Receiving => Some(now),
                 _ => call.message_deadline,
             };
-            if due.is_some_and(|due| due <= now) && (call.take_progress() || is_waiting) {
+            if due.is_some_and(|due| due <= now) && call.take_progress() {
                 due = Some(now + MESSAGE_TIME_MAX);
                 call.message_deadline = due;
             }
@@ -219,14 +214,14 @@ impl Server {
                 Some(due) if due <= now => {
                     self.http.record_limit(MESSAGE_TIMEOUT);
                     self.abort(id, &Status::new(Code::DeadlineExceeded, MESSAGE_TIMEOUT));
-                    ended = true;
+                    ended += 1;
                 }
                 // The message has made progress, or the entry was for a message that has since arrived.
                 Some(due) => self.add_message_deadline(due, id),
                 None => {}
             }
         }
-        ended
+        ended > 0
     }
 
     fn set_deadline(&mut self, now: Instant, id: CallId, timeout: Duration) {
@@ -265,24 +260,20 @@ impl Server {
             self.draining = Some(id);
             return Some(ReadyEvent::Message(id, MessageLocation::Input(message)));
         }
-        if self.http.is_full() {
-            self.http.record_limit(MEMORY_FULL);
-            self.abort(id, &Status::new(Code::ResourceExhausted, FULL_TEXT));
-            return None;
-        }
         call.receive(payload);
         call.account_memory(&mut self.http);
         self.draining = Some(id);
         None
     }
 
-    fn on_reset<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
+    pub(super) fn on_reset<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
         let Some(call) = live_call_mut(&mut self.calls, id) else {
-            self.http_requests.on_reset(id, &mut self.http);
+            self.http_requests.end(id, &mut self.http);
             return None;
         };
         let reported = call.phase == CallPhase::Reported;
         call.end(Code::Canceled, &self.stats);
+        self.unanswered_bytes -= std::mem::take(&mut call.unanswered_bytes);
         call.release(&mut self.http);
         reported.then_some(ReadyEvent::Cancelled(id))
     }
@@ -296,32 +287,25 @@ impl Server {
         let unread = &call.inbox[call.inbox_read..];
         let (compressed, len) = match frame::parse(unread, self.config.message_len_max) {
             Ok(Parsed::Message { compressed, message, .. }) => (compressed, message.len()),
-            Ok(Parsed::Incomplete { missing }) => return self.on_incomplete(id, missing),
+            Ok(Parsed::Incomplete) => return self.on_incomplete(id),
             Err(status) => {
                 self.abort(id, &status);
                 return None;
             }
         };
-        let (start, is_single) = (call.inbox_read + PREFIX_LEN, call.kind == MethodKind::OneMessage);
-        let (location, message_len) = if compressed {
-            if self.http.is_held(id.0) {
-                return None;
-            }
-            let outcome = self.inflate(id, start..start + len);
-            if let Err(status) = &outcome {
-                self.abort(id, status);
-            }
-            // Only decompression tells the real length. A message that must wait is decompressed again later.
-            if outcome.is_err() || is_single && !self.http.may_inflate(id.0, len, self.inflated.len()) {
+        let start = call.inbox_read + PREFIX_LEN;
+        let location = if compressed {
+            if let Err(status) = self.inflate(id, start..start + len) {
+                self.abort(id, &status);
                 self.inflated = Vec::new();
                 return None;
             }
-            (MessageLocation::Inflated, self.inflated.len())
+            MessageLocation::Inflated
         } else {
-            (MessageLocation::Inbox(start..start + len), len)
+            // The caller copies the whole message, however short its last frame was. Many uploads can end together.
+            *self.http.work_left() -= (len / h2::BYTES_PER_UNIT) as i64;
+            MessageLocation::Inbox(start..start + len)
         };
-        // A write holds its memory until it is answered, whereas a message of a stream is handled at once.
-        self.http.end_message(id.0, if is_single { PREFIX_LEN + message_len } else { 0 });
         self.borrowed = Some(id);
         let call = live_call_mut(&mut self.calls, id)?;
         call.inbox_read = start + len;
@@ -336,7 +320,7 @@ impl Server {
 
     /// Handles an inbox without a complete message. Waits for more data if the request is still open, and
     /// otherwise reports the end of the stream or fails the call.
-    fn on_incomplete<'i>(&mut self, id: CallId, missing: usize) -> Option<ReadyEvent<'i>> {
+    fn on_incomplete<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
         let call = live_call_mut(&mut self.calls, id)?;
         // grpc-go reads the prefix and the message separately, and treats EOF within the prefix as a normal
         // end of the stream.
@@ -344,18 +328,6 @@ impl Server {
         if !call.half_closed {
             if call.needs_message_deadline() {
                 self.incomplete_calls.push(id);
-            }
-            // The missing bytes are only those of the prefix until that is complete.
-            let received = call.inbox.len() - call.inbox_read;
-            match received + missing {
-                len if empty || len <= h2::THROTTLED_WINDOW_BYTES => self.http.expect_small_message(id.0),
-                // A reservation cannot grow later, because requests might then wait for each other's memory.
-                len if call.kind == MethodKind::OneMessage && call.inbox[call.inbox_read] == 1 => {
-                    let inflated_len_max =
-                        len.saturating_mul(gzip::RATIO_MAX).min(self.config.message_len_max);
-                    self.http.expect_data(id.0, received, missing, inflated_len_max);
-                }
-                len => self.http.expect_data(id.0, received, missing, len),
             }
             return None;
         }
@@ -429,4 +401,3 @@ const TIMEOUT_MIN: Duration = Duration::from_micros(10);
 const INCOMPLETE_CALLS_RETAINED_MAX: usize = 256;
 /// The fixed cost of decompressing a message, in units of work.
 const GZIP_UNITS: usize = 64;
-const FULL_TEXT: &str = "grpc: connection holds too much memory";

@@ -1,19 +1,16 @@
 //! The HTTP/2 connection state machine: its public interface, the preface, shutdown and timeouts. The
-//! handlers for received frames are in `receive.rs`, and `credit.rs` slows a client down.
+//! handlers for received frames are in `receive.rs`.
 
-mod credit;
 mod receive;
 
-use super::abuse::{self, AbuseCounters, PingPolicy};
+use super::abuse::{self, PingPolicy, SettingsCounter};
 use super::error::{ConnectionError, FrameError, Reason};
-use super::flow::{CONNECTION_WINDOW_MAX, RecvWindow};
+use super::flow::RecvWindow;
 use super::frame::{self, Frame, FrameReader, PREFACE, kind};
 use super::send::Sender;
 use super::settings;
 use super::stream::{State, StreamKey, Streams};
 use crate::hpack::{Decoder, FieldList, encode::Field};
-use credit::Credit;
-pub use credit::{CreditRequest, CreditUse, THROTTLED_WINDOW_BYTES};
 use std::time::{Duration, Instant};
 
 /// The fixed cost of a frame, in units of work. A unit is about 100 ns.
@@ -94,12 +91,13 @@ pub struct Connection {
     streams: Streams,
     sender: Sender,
     recv_window: RecvWindow,
-    credit: Credit,
+    /// Whether the streams have been given the largest receive window.
+    has_large_stream_windows: bool,
     /// The units of work that may still be spent on input; see [`Connection::work_left`].
     work_left: i64,
     /// Used only if [`Config::serves_http`] is set.
     frame_reader: FrameReader,
-    counters: AbuseCounters,
+    settings_counter: SettingsCounter,
     ping_policy: PingPolicy,
     /// Acknowledgements and resets added to the output since it was last empty.
     control_replies: usize,
@@ -112,10 +110,8 @@ pub struct Connection {
     stalled_since: Option<Instant>,
     /// The time at which the outstanding keep-alive PING was sent.
     ping_sent_at: Option<Instant>,
-    /// Memory that the caller holds for open streams. It counts towards the connection's limit.
+    /// The memory that the caller holds for open streams, in bytes.
     held_bytes: usize,
-    /// The memory that the caller has accounted with [`Connection::account_exempt_memory`], in bytes.
-    exempt_bytes: usize,
     /// The name of the limit that most recently caused a rejection, kept for logging.
     limit: Option<&'static str>,
 }
@@ -155,11 +151,13 @@ impl Connection {
     /// Creates the state for a newly accepted connection. The output already contains the server's SETTINGS.
     pub fn new(config: Config, now: Instant) -> Connection {
         let mut sender = Sender::new();
-        let window = if config.serves_http { settings::NET_HTTP_WINDOW } else { settings::WINDOW_DEFAULT };
-        match config.serves_http {
-            true => settings::put_net_http(&mut sender.out.buf, config.max_concurrent_streams, window),
-            false => settings::put_grpc_go(&mut sender.out.buf, config.max_concurrent_streams),
-        }
+        let window = if config.serves_http {
+            settings::put_net_http(&mut sender.out.buf, config.max_concurrent_streams);
+            settings::NET_HTTP_WINDOW
+        } else {
+            settings::put_grpc_go(&mut sender.out.buf, config.max_concurrent_streams);
+            settings::WINDOW_DEFAULT
+        };
         Connection {
             config,
             phase: Phase::Preface,
@@ -167,13 +165,13 @@ impl Connection {
             fields: FieldList::new(abuse::HEADER_LIST_BYTES_MAX),
             partial_headers: None,
             header_block: Vec::new(),
-            streams: Streams::new(now, window),
+            streams: Streams::new(now),
             sender,
-            recv_window: RecvWindow::new(window, CONNECTION_WINDOW_MAX),
-            credit: Credit::new(),
+            recv_window: RecvWindow::new(now, window),
+            has_large_stream_windows: false,
             work_left: i64::MAX,
             frame_reader: FrameReader::default(),
-            counters: AbuseCounters::new(now),
+            settings_counter: SettingsCounter::new(now),
             ping_policy: PingPolicy::new(config.ping_interval_min),
             control_replies: 0,
             shutdown: Shutdown::NotStarted,
@@ -182,7 +180,6 @@ impl Connection {
             stalled_since: None,
             ping_sent_at: None,
             held_bytes: 0,
-            exempt_bytes: 0,
             limit: None,
         }
     }
@@ -191,7 +188,7 @@ impl Connection {
     ///
     /// Returns `None` if `input` has no further complete frame, or if [`Self::wants_input`] is false. In the
     /// second case, send the output and then call this again with the remaining input. It also returns `None`
-    /// if the caller has set a limit with [`Self::work_left`] or [`Self::manage_credit`], and must act on it.
+    /// if the limit that the caller has set with [`Self::work_left`] is used up.
     ///
     /// # Errors
     ///
@@ -204,7 +201,6 @@ impl Connection {
     ) -> Result<Option<Event<'i>>, ConnectionError> {
         self.advance(now);
         self.look_ahead(input);
-        self.end_throttle_if_due(now);
         let before = input.len();
         let polled = self.poll_frames(input);
         if input.len() < before {
@@ -226,11 +222,6 @@ impl Connection {
     /// is unlimited at first.
     pub fn work_left(&mut self) -> &mut i64 {
         &mut self.work_left
-    }
-
-    /// Returns the bytes of the stream's request body that are still expected according to `content-length`.
-    pub fn body_left(&mut self, key: StreamKey) -> Option<u64> {
-        self.streams.get_mut(key)?.body_left
     }
 
     /// Returns the headers of the stream opened by the last [`Event::Headers`].
@@ -257,9 +248,7 @@ impl Connection {
         debug_assert!(self.is_writable(key), "cannot send headers: {key:?} is not writable");
         if !self.streams.cancelled.contains(key.id) {
             self.sender.headers(key.id, fields, false);
-            self.streams.expect_mut(key).is_answered = true;
         }
-        self.streams.on_response(key, false);
     }
 
     /// Sends the bytes that `fill` appends, and queues the part that flow control does not allow yet.
@@ -279,7 +268,6 @@ impl Connection {
     /// The stream must be [writable](Self::is_writable). Panics if it has closed.
     pub fn finish(&mut self, key: StreamKey, fields: &[Field<'_>]) {
         debug_assert!(self.is_writable(key), "cannot finish the response: {key:?} is not writable");
-        self.streams.on_response(key, true);
         self.sender.finish(&mut self.streams, key, fields);
     }
 
@@ -288,6 +276,14 @@ impl Connection {
         if self.streams.get_mut(key).is_some() {
             self.sender.discard(&mut self.streams, key);
             self.streams.reset(key, reason, &mut self.sender.out.buf);
+        }
+    }
+
+    /// Closes a stream without telling the peer, and discards its queued data. Does nothing if the stream has closed.
+    pub fn discard(&mut self, key: StreamKey) {
+        if self.streams.get_mut(key).is_some() {
+            self.sender.discard(&mut self.streams, key);
+            self.streams.close(key);
         }
     }
 
@@ -304,18 +300,42 @@ impl Connection {
         self.streams.get_mut(key).map_or(0, |stream| stream.queued())
     }
 
-    /// Asks [`Self::poll_writable`] to report the stream once its queue is empty and both the windows and the
-    /// output can take more data.
+    /// Asks [`Self::poll_writable`] to report the stream in its next turn that its queued data does not fill.
     pub fn want_writable(&mut self, key: StreamKey) {
         if self.is_writable(key) {
-            self.sender.want_writable(&mut self.streams, key);
+            self.streams.expect_mut(key).wants_writable = true;
+            self.sender.schedule(&mut self.streams, key);
         }
     }
 
-    /// Returns the next writable stream in round-robin order, and the number of bytes that it should send. A
-    /// stream is reported once for each call to [`Self::want_writable`].
+    /// Lets a stream take every second turn, however many others wait.
+    pub fn set_urgent(&mut self, key: StreamKey) {
+        if let Some(stream) = self.streams.get_mut(key) {
+            stream.is_urgent = true;
+        }
+    }
+
+    /// Gives turns to the streams until one has no queued data. Returns that stream and the number of bytes that it
+    /// should send now. A stream is reported once for each call to [`Self::want_writable`].
     pub fn poll_writable(&mut self) -> Option<(StreamKey, usize)> {
         self.sender.poll_writable(&mut self.streams)
+    }
+
+    /// Works like [`Self::poll_writable`], but the stream keeps its turn, and all others wait behind it.
+    #[inline]
+    pub fn peek_writable(&mut self) -> Option<StreamKey> {
+        self.sender.next_writable(&mut self.streams).map(|(key, _)| key)
+    }
+
+    /// Returns about how many streams wait for a turn.
+    pub fn waiting_count(&self) -> usize {
+        self.sender.waiting_count()
+    }
+
+    /// If a closed window or an unread socket keeps the stream from sending, returns the number of bytes that have
+    /// passed there. The number changes as long as the peer reads, even if it is not this stream's turn.
+    pub fn blocked_position(&mut self, key: StreamKey) -> Option<u64> {
+        self.sender.blocked_position(&mut self.streams, key)
     }
 
     /// Changes the memory accounted to the caller for this connection by `added - released` bytes.
@@ -329,28 +349,11 @@ impl Connection {
         self.held_bytes -= released;
     }
 
-    /// Like [`Self::account_memory`], for memory that is exempt from the connection's own limit. It counts only
-    /// in [`Self::memory_bytes`], and so towards the limit for all clients.
-    pub fn account_exempt_memory(&mut self, added: usize, released: usize) {
-        self.exempt_bytes = self.exempt_bytes + added - released;
-    }
-
-    /// Returns whether the connection has reached its memory limit. If so, nothing more should be buffered
-    /// for it.
-    pub fn is_full(&self) -> bool {
-        self.limited_bytes() >= abuse::MEMORY_BYTES_MAX
-    }
-
     /// Returns the memory accounted to the connection, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        self.limited_bytes() + self.exempt_bytes + self.sender.spare_bytes + self.streams.free_slot_bytes()
-    }
-
-    /// Returns the part of [`Self::memory_bytes`] that counts towards the connection's own limit. It leaves out
-    /// what the client cannot control, such as the unused capacity of buffers.
-    fn limited_bytes(&self) -> usize {
-        self.streams.count() * abuse::STREAM_COST_BYTES + self.buffered_bytes()
+        let stream_bytes = self.streams.count() * abuse::STREAM_COST_BYTES + self.streams.free_slot_bytes();
+        stream_bytes + self.buffered_bytes() + self.sender.spare_bytes
     }
 
     /// Returns the part of [`Self::memory_bytes`] that grows when the peer sends partial requests or does not
@@ -362,12 +365,6 @@ impl Connection {
     /// Returns the number of response bytes that are queued on all streams together.
     pub fn total_queued(&self) -> usize {
         self.sender.queued_bytes
-    }
-
-    /// Returns the part of [`Self::buffered_bytes`] that the caller has accounted for requests and other
-    /// state.
-    pub fn held_bytes(&self) -> usize {
-        self.held_bytes
     }
 
     /// Returns how many bytes the stream can send without queueing.
@@ -399,8 +396,7 @@ impl Connection {
         self.sender.out.len()
     }
 
-    /// Records that the first `bytes` bytes of the output were written, and refills the output from the
-    /// stream queues.
+    /// Records that the first `bytes` bytes of the output were written.
     ///
     /// # Panics
     ///
@@ -411,7 +407,6 @@ impl Connection {
         if self.sender.out.len() == 0 {
             self.control_replies = 0;
         }
-        self.sender.send_queued(&mut self.streams);
     }
 
     /// Returns the number of open and half-closed streams.
@@ -533,7 +528,6 @@ impl Connection {
 
     fn advance(&mut self, now: Instant) {
         self.streams.now = now;
-        self.counters.advance(now);
         if self.sender.out.len() == 0 {
             self.stalled_since = None;
         }
@@ -548,7 +542,8 @@ impl Connection {
         if self.phase == Phase::Preface && !self.take_preface(input)? {
             return Ok(None);
         }
-        while self.wants_input() && self.work_left > 0 && !self.credit.has_new_request {
+        self.sender.change_windows(&mut self.streams, &mut self.work_left)?;
+        while self.wants_input() && self.work_left > 0 {
             let taken =
                 if self.config.serves_http { self.frame_reader.take(input)? } else { Frame::take(input)? };
             let Some(frame) = taken else { return Ok(None) };
@@ -559,7 +554,7 @@ impl Connection {
                 Ok(event) => return Ok(event),
                 Err(FrameError::Connection(error)) => return Err(error),
                 Err(FrameError::Stream(id, reason)) => {
-                    if let Some(event) = self.on_stream_error(id, reason)? {
+                    if let Some(event) = self.on_stream_error(id, reason) {
                         return Ok(Some(event));
                     }
                 }
@@ -591,7 +586,7 @@ const STREAM_ID_MAX: u32 = (1 << 31) - 1;
 /// Payload of the PING that follows the first GOAWAY. Its acknowledgement proves that the peer has seen the
 /// GOAWAY.
 const SHUTDOWN_PING: [u8; 8] = *b"kontiki\0";
-/// Payload of the PING that [`Connection::probe`] sends.
-const PROBE_PING: [u8; 8] = *b"kontiki\x01";
+/// Payload of the PING that measures the link for the [`RecvWindow`].
+const MEASURING_PING: [u8; 8] = *b"kontiki\x01";
 /// How long to wait for the acknowledgement of [`SHUTDOWN_PING`] before sending the final GOAWAY anyway.
 const SHUTDOWN_PING_TIME_MAX: Duration = Duration::from_secs(5);

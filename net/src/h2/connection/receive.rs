@@ -2,11 +2,14 @@
 //! length before it acts on the contents.
 
 use super::super::abuse;
-use super::super::error::{ConnectionError, FrameError, Reason, connection_error};
+use super::super::error::{FrameError, Reason, connection_error};
+use super::super::flow::RECV_WINDOW_MAX;
 use super::super::frame::{self, Frame, flag, kind};
-use super::super::request;
 use super::super::stream::{State, StreamKey, Streams};
-use super::{BYTES_PER_UNIT, Connection, Event, PROBE_PING, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown};
+use super::super::{request, settings};
+use super::{
+    BYTES_PER_UNIT, Connection, Event, MEASURING_PING, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown,
+};
 
 impl Connection {
     pub(super) fn on_frame<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
@@ -29,34 +32,23 @@ impl Connection {
             kind::GOAWAY => self.on_goaway(frame)?,
             kind::PRIORITY => self.on_priority(frame)?,
             kind::PUSH_PROMISE => return connection_error(Reason::ProtocolError, "push from a client"),
-            _ => self.counters.on_idle_frame()?,
+            _ => {}
         }
         Ok(None)
     }
 
     /// Resets stream `id` because of an error by the peer. Returns an event if the caller still has a
     /// response in progress on that stream.
-    pub(super) fn on_stream_error(
-        &mut self,
-        id: u32,
-        reason: Reason,
-    ) -> Result<Option<Event<'static>>, ConnectionError> {
+    pub(super) fn on_stream_error(&mut self, id: u32, reason: Reason) -> Option<Event<'static>> {
         self.control_replies += 1;
-        // Refused streams have a separate, higher limit, because a client cannot know the stream limit until
-        // it has read the server's SETTINGS.
-        if reason == Reason::RefusedStream {
-            self.counters.on_refused()?;
-        } else {
-            self.update_counters();
-            self.counters.on_reset()?;
-        }
+        self.work_left -= RESET_UNITS;
         let Some(stream) = self.streams.find(id) else {
             self.streams.send_reset(id, reason, &mut self.sender.out.buf);
-            return Ok(None);
+            return None;
         };
         let notify_caller = self.streams.expect_mut(stream).state != State::HalfClosedLocal;
         self.reset(stream, reason);
-        Ok(notify_caller.then_some(Event::Reset { stream }))
+        notify_caller.then_some(Event::Reset { stream })
     }
 
     // ---- Request bodies ----
@@ -68,41 +60,44 @@ impl Connection {
         let Some(payload) = frame.unpadded() else {
             return connection_error(Reason::ProtocolError, "DATA padding");
         };
-        let flow_len = frame.payload.len() + frame.padding;
-        if !self.recv_window.take(flow_len, 0) {
+        let flow_len = (frame.payload.len() + frame.padding) as u32;
+        if !self.recv_window.take(flow_len) {
             return connection_error(Reason::FlowControlError, "connection window overrun");
         }
         if let Some(increment) = self.recv_window.refill() {
-            frame::put_window_update(&mut self.sender.out.buf, 0, increment);
+            self.send_credit(increment, flow_len);
         }
-        let end_stream = frame.has(flag::END_STREAM);
         let Some(key) = self.streams.find(frame.stream) else {
-            self.counters.on_idle_frame()?;
             return self.on_closed_stream(frame.stream).map(|()| None);
         };
-        if payload.is_empty() && !end_stream {
-            self.counters.on_idle_frame()?;
-        } else {
-            self.counters.on_work(1);
+        self.on_body(key, flow_len, payload, frame.has(flag::END_STREAM))
+    }
+
+    /// Opens the window of the connection by `increment` bytes after a DATA frame of `flow_len` bytes.
+    fn send_credit(&mut self, increment: u32, flow_len: u32) {
+        let out = &mut self.sender.out.buf;
+        // Until now, no stream could send more than the first window of the connection, which equals its own.
+        if !self.has_large_stream_windows {
+            self.has_large_stream_windows = true;
+            settings::put_initial_window(out, RECV_WINDOW_MAX);
         }
-        self.on_body(key, flow_len, payload, end_stream)
+        if self.recv_window.begin_measurement(self.streams.now, flow_len) {
+            frame::put(out, kind::PING, 0, 0, &MEASURING_PING);
+        }
+        frame::put_window_update(out, 0, increment);
     }
 
     /// Handles part of a request body. `flow_len` is the frame's length for flow control, including padding.
     fn on_body<'i>(
         &mut self,
         key: StreamKey,
-        flow_len: usize,
+        flow_len: u32,
         payload: &'i [u8],
         end_stream: bool,
     ) -> Result<Option<Event<'i>>, FrameError> {
-        let (slack, is_throttled) = (self.window_slack(), self.is_throttled());
         let stream = self.streams.expect_mut(key);
         if stream.state == State::HalfClosedRemote {
             return Err(FrameError::Stream(key.id, Reason::StreamClosed));
-        }
-        if !stream.recv_window.take(flow_len, slack) {
-            return Err(FrameError::Stream(key.id, Reason::FlowControlError));
         }
         if let Some(left) = &mut stream.body_left {
             match left.checked_sub(payload.len() as u64) {
@@ -111,16 +106,12 @@ impl Connection {
                 _ => return Err(FrameError::Stream(key.id, Reason::ProtocolError)),
             }
         }
-        if stream.reserved_bytes > 0 {
-            self.credit.received_bytes += payload.len() as u64;
-        }
+        stream.uncredited_bytes += flow_len;
         let response_finished = stream.state == State::HalfClosedLocal;
         if end_stream {
             self.streams.end_remote(key, &mut self.sender.out.buf);
-        } else if !is_throttled
-            && !stream.needs_credit()
-            && let Some(increment) = stream.recv_window.refill()
-        {
+        } else if stream.uncredited_bytes >= RECV_WINDOW_MAX / 4 {
+            let increment = std::mem::take(&mut stream.uncredited_bytes);
             self.streams.send_window_update(key.id, increment, &mut self.sender.out.buf);
         }
         Ok((!response_finished).then_some(Event::Data { stream: key, payload, end_stream }))
@@ -152,7 +143,6 @@ impl Connection {
             depends_on_itself = frame::read_u31(priority) == Some(frame.stream);
             block = rest;
         }
-        self.counters.on_work(1);
         let end_stream = frame.has(flag::END_STREAM);
         if !frame.has(flag::END_HEADERS) {
             self.header_block.extend_from_slice(block);
@@ -246,9 +236,8 @@ impl Connection {
             return reject(&mut self.streams, Reason::ProtocolError);
         }
         let cap = self.config.max_concurrent_streams.map_or(usize::MAX, |max| max as usize);
-        let is_full = self.is_full();
-        if is_full || self.streams.count() >= cap {
-            self.limit = Some(if is_full { abuse::MEMORY_FULL } else { abuse::TOO_MANY_STREAMS });
+        if self.streams.count() >= cap {
+            self.limit = Some(abuse::TOO_MANY_STREAMS);
             return reject(&mut self.streams, Reason::RefusedStream);
         }
         let stream = self.streams.open(id, self.sender.peer.initial_window_size, end_stream, body);
@@ -265,25 +254,10 @@ impl Connection {
             return connection_error(Reason::ProtocolError, "RST_STREAM on an idle stream");
         }
         self.streams.cancelled.remove(frame.stream);
-        let Some(stream) = self.streams.find(frame.stream) else {
-            // This reset may have crossed one from the server. That can happen for many streams at once, so
-            // it counts only as an idle frame.
-            self.update_counters();
-            self.counters.on_idle_frame()?;
-            return Ok(None);
-        };
-        let now = self.streams.now;
-        let entry = self.streams.expect_mut(stream);
-        let notify_caller = entry.state != State::HalfClosedLocal;
-        // Cancelling is the normal way to end a watch, and a finished response leaves no work behind.
-        if entry.is_answered || entry.trailers.is_some() || !notify_caller {
-            self.work_left -= CANCELLATION_UNITS;
-        } else if now < entry.opened_at + abuse::RESET_AGE_MAX {
-            self.update_counters();
-            self.counters.on_reset()?;
-        }
-        self.sender.discard(&mut self.streams, stream);
-        self.streams.close(stream);
+        let Some(stream) = self.streams.find(frame.stream) else { return Ok(None) };
+        let notify_caller = self.streams.expect_mut(stream).state != State::HalfClosedLocal;
+        self.work_left -= RESET_UNITS;
+        self.discard(stream);
         Ok(notify_caller.then_some(Event::Reset { stream }))
     }
 
@@ -291,8 +265,6 @@ impl Connection {
         if frame.payload.len() != 4 {
             return connection_error(Reason::FrameSizeError, "WINDOW_UPDATE payload");
         }
-        self.update_counters();
-        self.counters.on_window_update()?;
         let increment = frame::read_u31(frame.payload).map_or(0, i64::from);
         if frame.stream == 0 {
             if increment == 0 {
@@ -301,7 +273,6 @@ impl Connection {
             if !self.sender.window.adjust(increment) {
                 return connection_error(Reason::FlowControlError, "connection window overflow");
             }
-            self.sender.send_queued(&mut self.streams);
             return Ok(());
         }
         if self.is_idle(frame.stream) {
@@ -314,8 +285,7 @@ impl Connection {
         if !self.streams.expect_mut(key).send_window.adjust(increment) {
             return Err(FrameError::Stream(key.id, Reason::FlowControlError));
         }
-        self.sender.on_window(&mut self.streams, key);
-        self.sender.send_queued(&mut self.streams);
+        self.sender.schedule(&mut self.streams, key);
         Ok(())
     }
 
@@ -323,9 +293,9 @@ impl Connection {
         if frame.stream != 0 {
             return connection_error(Reason::ProtocolError, "SETTINGS on a stream");
         }
-        self.counters.on_settings()?;
+        self.settings_counter.on_settings(self.streams.now)?;
         if frame.has(flag::ACK) {
-            self.credit.unacknowledged_settings = self.credit.unacknowledged_settings.saturating_sub(1);
+            self.recv_window.on_round_trip(self.streams.now.saturating_duration_since(self.opened_at));
             let empty = frame.payload.is_empty();
             return if empty {
                 Ok(())
@@ -345,25 +315,9 @@ impl Connection {
         self.control_replies += 1;
         let delta = i64::from(new.initial_window_size) - i64::from(old.initial_window_size);
         if delta != 0 {
-            self.adjust_stream_windows(delta)?;
+            self.sender.begin_window_change(delta);
+            self.sender.change_windows(&mut self.streams, &mut self.work_left)?;
         }
-        Ok(())
-    }
-
-    /// Adjusts the send window of every stream after a change of SETTINGS_INITIAL_WINDOW_SIZE (§6.9.2).
-    fn adjust_stream_windows(&mut self, delta: i64) -> Result<(), FrameError> {
-        self.work_left -= self.streams.count() as i64;
-        let mut opened = Vec::new();
-        for (key, stream) in self.streams.iter_mut() {
-            if !stream.send_window.adjust(delta) {
-                return connection_error(Reason::FlowControlError, "stream window overflow");
-            }
-            opened.push(key);
-        }
-        for key in opened {
-            self.sender.on_window(&mut self.streams, key);
-        }
-        self.sender.send_queued(&mut self.streams);
         Ok(())
     }
 
@@ -375,8 +329,12 @@ impl Connection {
             return connection_error(Reason::FrameSizeError, "PING payload");
         }
         if frame.has(flag::ACK) {
-            self.counters.on_idle_frame()?;
-            self.credit.is_probing &= frame.payload != PROBE_PING;
+            if frame.payload == MEASURING_PING {
+                self.recv_window.end_measurement(self.streams.now);
+                if let Some(increment) = self.recv_window.refill() {
+                    frame::put_window_update(&mut self.sender.out.buf, 0, increment);
+                }
+            }
             if frame.payload == SHUTDOWN_PING && matches!(self.shutdown, Shutdown::Announced(_)) {
                 self.finish_shutdown();
             }
@@ -386,10 +344,7 @@ impl Connection {
         self.control_replies += 1;
         let sent_response = std::mem::take(&mut self.sender.sent_response);
         if self.config.serves_http {
-            // grpc-go's PING policy does not apply to these connections. The idle-frame limit bounds their
-            // PINGs instead.
-            self.update_counters();
-            self.counters.on_idle_frame()?;
+            // grpc-go's PING policy does not apply to these connections.
             return Ok(());
         }
         self.ping_policy.on_ping(self.streams.now, sent_response, self.streams.count())?;
@@ -405,7 +360,6 @@ impl Connection {
         if frame.payload.len() < 8 {
             return connection_error(Reason::FrameSizeError, "GOAWAY payload");
         }
-        self.counters.on_idle_frame()?;
         Ok(())
     }
 
@@ -422,7 +376,6 @@ impl Connection {
         if frame::read_u31(frame.payload) == Some(frame.stream) {
             return connection_error(Reason::ProtocolError, "stream depends on itself");
         }
-        self.counters.on_idle_frame()?;
         Ok(())
     }
 
@@ -435,16 +388,10 @@ impl Connection {
     fn is_beyond_shutdown(&self, id: u32) -> bool {
         matches!(self.shutdown, Shutdown::Final(last) if id > last)
     }
-
-    /// Adds the responses and frames sent since the last call to the abuse counters.
-    fn update_counters(&mut self) {
-        self.counters.on_finished(std::mem::take(&mut self.sender.finished));
-        self.counters.on_work(std::mem::take(&mut self.sender.frames));
-    }
 }
 
-/// The units of work that a client is charged for setting up and removing a call that it cancels after a response.
-const CANCELLATION_UNITS: i64 = 32;
+/// The units of work that a client is charged for setting up and removing a stream that is reset.
+const RESET_UNITS: i64 = 32;
 
 /// Length in bytes of the priority fields in a PRIORITY or HEADERS frame.
 const PRIORITY_LEN: usize = 5;

@@ -428,9 +428,11 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-scrub-interval", Duration, "24h0m0s", Supported,
             "Time between two passes of the scrub, which reads the index and the history from disk to find \
              damage. The first pass starts at most five minutes after startup. 0 disables the scrub."),
-        define("kontiki-client-memory-bytes", Uint, "536870912", Supported,
+        define("kontiki-client-memory-bytes", Uint, "0", Supported,
             "Maximum memory that all threads together hold for client connections, in bytes. Above it, \
-             calls of the client that holds the most fail with RESOURCE_EXHAUSTED. A value below four \
+             calls of the client that holds the most fail with RESOURCE_EXHAUSTED. 0 stands for a third \
+             of what the memory limit of the cgroup leaves beside the index, or without such a limit for an \
+             eighth of the host's memory, between 512 MiB and 2 GiB. Any other value below four \
              times the size limit of a gRPC message is raised to that."),
         define("kontiki-history-cache-bytes", Uint, "16777216", Supported,
             "Size of the most recently written keys and values that the server keeps in its own memory, in \

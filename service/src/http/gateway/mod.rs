@@ -6,8 +6,8 @@
 //! does.
 //!
 //! The request body and large responses are charged to the call, so they count against the memory limit for
-//! clients. A request that is evicted gets HTTP 429, unless its response has already started. A large body is
-//! read only after its memory has been reserved, so concurrent uploads wait for each other. Conversions on
+//! clients. A request that is evicted gets HTTP 429, unless its response has already started. While memory is
+//! short, the dispatcher makes large responses wait for each other before they are built. Conversions on
 //! the event loop are charged as work.
 //!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
@@ -31,8 +31,9 @@ use engine::error::ApiError;
 use hyper::body::Body;
 use json::Method;
 use net::grpc::{Code, LocalCall, Metadata, Status};
+use net::h2::abuse::MESSAGE_PROGRESS_BYTES_MIN;
 
-use super::charge::{WorkMeter, reserve_json, unless_evicted, wait_for_reservation, wait_for_turn};
+use super::charge::{WorkMeter, wait_for_turn};
 use super::endpoints::Response;
 use super::serve::RequestPhase;
 use crate::error::RpcError;
@@ -49,18 +50,11 @@ pub fn path_of(path: &str) -> Option<&str> {
     path.strip_prefix(ROOT).or_else(|| path.strip_prefix(OLD_ROOT))
 }
 
-/// Returns whether the body of an HTTP/2 request for `target` may stay reserved until its response begins. That
-/// is not so if the request can wait for a lock or an election, or if it is not for the gateway. A scrape, for
-/// example, would wait for the reservation of its own body.
-pub fn keeps_reservation(target: &str) -> bool {
-    let path = super::path::decode(target.split('?').next().unwrap_or_default());
-    let method = path_of(&path).and_then(|path| PATHS.iter().find(|(gateway_path, _)| *gateway_path == path));
-    let route = method.and_then(|(_, path)| crate::route::find(path.as_bytes()).ok());
-    route.is_some_and(|route| !route.method.waits_for_other_clients())
-}
-
 /// The services that the gateway needs from the server process. Cloning must be cheap.
 pub trait Host: Clone + 'static {
+    /// The right to run one job on a background thread.
+    type Thread;
+
     /// Opens a client's call with [`call_local`](crate::Connections::call_local) on the current
     /// thread.
     ///
@@ -69,13 +63,31 @@ pub trait Host: Clone + 'static {
     /// Returns the error of that method.
     fn call_local(&self, path: &str, metadata: Metadata) -> Result<LocalCall, Status>;
 
-    /// Runs CPU-intensive `work` on a background thread, so that it does not block the event loop. The work
-    /// waits for the turn of the client of `call`.
-    fn in_background<T: Send + 'static>(
+    /// Calls [`open_http_request`](crate::Connections::open_http_request) on the current thread.
+    fn open_request(&self) -> LocalCall;
+
+    /// Waits until a background thread is free and it is the turn of the client of `call`.
+    fn wait_for_thread(&self, call: &LocalCall) -> impl Future<Output = Self::Thread>;
+
+    /// Runs CPU-intensive `work` on `thread`, so that it does not block the event loop.
+    fn run_on<T: Send + 'static>(
         &self,
-        call: &LocalCall,
+        thread: Self::Thread,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T>;
+}
+
+/// Runs `work` on a background thread. It calls `charge` only when that thread is free, so that waiting work is not
+/// charged for memory that it does not use yet. Fails if `call` is evicted.
+async fn in_background<T: Send + 'static>(
+    host: &impl Host,
+    call: &LocalCall,
+    charge: impl FnOnce(),
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let thread = call.unless_evicted(host.wait_for_thread(call)).await?;
+    charge();
+    call.unless_evicted(host.run_on(thread, work)).await
 }
 
 /// Size in bytes above which a response is converted on a background thread. Conversion takes
@@ -85,13 +97,6 @@ const INLINE_LEN_MAX: usize = 16 << 10;
 /// A request whose conversion may need more than this many bytes is charged for them, and is converted on a
 /// background thread.
 const INLINE_MEMORY_BYTES_MAX: usize = 192 << 10;
-
-/// A body of at most this many bytes is read without a reservation, like a request on a throttled connection.
-const UNRESERVED_BODY_LEN_MAX: usize = net::h2::THROTTLED_WINDOW_BYTES;
-
-/// A request whose length is not known in advance, or that is part of a stream, is read this far without a
-/// reservation.
-const UNRESERVED_LEN_MAX: usize = 16 << 10;
 
 /// The fixed cost of converting a message, in units of work.
 const CONVERSION_UNITS: usize = 16;
@@ -199,11 +204,11 @@ async fn to_json(
     }
     let (method, message_bytes) = (method.clone(), message.capacity());
     call.charge(message_bytes);
-    let measure = host.in_background(call, move || (method.json_len(&message), method, message));
-    let (len, method, message) = unless_evicted(call, measure).await?;
+    let measure = move || (method.json_len(&message), method, message);
+    let (len, method, message) = in_background(host, call, || {}, measure).await?;
+    // This charge comes before the wait, because further responses must not be built in the memory for this one.
     call.charge(message_bytes + len);
-    let text = unless_evicted(call, host.in_background(call, move || method.response_to_json(&message, len)))
-        .await?;
+    let text = in_background(host, call, || {}, move || method.response_to_json(&message, len)).await?;
     call.charge(len);
     Ok(text)
 }
@@ -226,26 +231,19 @@ async fn start_call<'a, H: Host>(
     let call = host.call_local(method.path, metadata)?;
     let text = body(&call).await?;
     let memory_bytes = json::parse_memory_bytes(&text);
-    let messages = match memory_bytes > INLINE_MEMORY_BYTES_MAX {
-        true => {
-            let method = method.clone();
-            call.charge(memory_bytes + text.capacity() - text.len());
-            unless_evicted(&call, host.in_background(&call, move || method.parse_request(&text))).await?
-        }
-        false => {
-            WorkMeter::default().add(&call, parse_units(memory_bytes));
-            wait_for_turn_holding(&call, text.capacity()).await?;
-            method.parse_request(&text)
-        }
+    let messages = if memory_bytes > INLINE_MEMORY_BYTES_MAX {
+        let (method, peak_bytes) = (method.clone(), memory_bytes + text.capacity() - text.len());
+        call.charge(text.capacity());
+        in_background(host, &call, || call.charge(peak_bytes), move || method.parse_request(&text)).await?
+    } else {
+        WorkMeter::default().add(&call, parse_units(memory_bytes));
+        wait_for_turn_holding(&call, text.capacity()).await?;
+        method.parse_request(&text)
     };
     let messages = messages.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
     call.charge(0);
     messages.into_iter().for_each(|message| call.send(message));
     call.close_send();
-    if method.is_client_streaming() {
-        // A stream may never have a response, which would end the reservation.
-        call.reserve(0);
-    }
     Ok(call)
 }
 
@@ -265,9 +263,7 @@ async fn wait_for_turn_holding(call: &LocalCall, bytes: usize) -> Result<(), Sta
 
 /// Reads a request body in full, and charges the received part to `call` while more is expected.
 ///
-/// A large body is read only after the memory for it and for its conversion has been reserved. If its length
-/// is not known, that is the memory for `len_max` bytes. `on_phase` learns whether the client or the server
-/// is waited for.
+/// `on_phase` learns of the start and of all progress, so that a slow body does not time out.
 ///
 /// # Errors
 ///
@@ -280,27 +276,24 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
 ) -> Result<Vec<u8>, Status> {
     let len = body.size_hint().exact().map(|len| usize::try_from(len).unwrap_or(usize::MAX));
     check_body_len(len.unwrap_or(0), len_max)?;
-    let (mut text, mut work, mut is_reserved) = (Vec::new(), WorkMeter::default(), false);
+    let (mut text, mut work, mut reported_len) = (Vec::new(), WorkMeter::default(), 0);
     on_phase(RequestPhase::Body);
     while !body.is_end_stream() {
         call.charge(text.capacity());
-        let is_large = len.map_or(text.len() > UNRESERVED_LEN_MAX, |len| len > UNRESERVED_BODY_LEN_MAX);
-        if is_large && !std::mem::replace(&mut is_reserved, true) {
-            on_phase(RequestPhase::Call);
-            reserve_json(call, len.unwrap_or(len_max));
-            wait_for_reservation(call).await;
-            on_phase(RequestPhase::Body);
-        }
         let next = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
-        let Some(frame) = unless_evicted(call, next).await? else { break };
+        let Some(frame) = call.unless_evicted(next).await? else { break };
         let frame =
             frame.map_err(|_| Status::new(Code::InvalidArgument, "failed to read the request body"))?;
         let data = frame.into_data().unwrap_or_default();
         work.add_received(call, data.len());
         check_body_len(text.len() + data.len(), len_max)?;
         text.extend_from_slice(&data);
+        if text.len() >= reported_len + MESSAGE_PROGRESS_BYTES_MIN {
+            reported_len = text.len();
+            on_phase(RequestPhase::Body);
+        }
     }
-    call.expect_input(0);
+    text.shrink_to_fit();
     Ok(text)
 }
 

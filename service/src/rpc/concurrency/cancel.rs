@@ -1,7 +1,8 @@
-//! Single-threaded cancellation for Lock and Election calls.
+//! Single-threaded cancellation and flow control for Lock and Election calls.
 //!
 //! The dispatcher holds a [`CancelGuard`] for as long as the client's call is open. Dropping the guard wakes
-//! the task that serves the call through its [`CancelToken`], so that the task can clean up.
+//! the task that serves the call through its [`CancelToken`], so that the task can clean up. The guard also tells the task
+//! when the client has room for another response.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -17,6 +18,8 @@ pub struct CancelToken(Rc<State>);
 #[derive(Debug, Default)]
 struct State {
     is_cancelled: Cell<bool>,
+    /// Whether a response has been sent, and the call has not had a turn since.
+    is_blocked: Cell<bool>,
     waiter: RefCell<Option<Waker>>,
 }
 
@@ -28,6 +31,14 @@ impl CancelGuard {
     /// Returns the token that this guard cancels.
     pub fn token(&self) -> CancelToken {
         self.0.clone()
+    }
+
+    /// Sets whether the task may send another response.
+    pub(crate) fn set_writable(&self, is_writable: bool) {
+        self.0.0.is_blocked.set(!is_writable);
+        if is_writable && let Some(waiter) = self.0.0.waiter.take() {
+            waiter.wake();
+        }
     }
 }
 
@@ -44,6 +55,15 @@ impl CancelToken {
     /// Returns whether the call has been cancelled.
     pub fn is_cancelled(&self) -> bool {
         self.0.is_cancelled.get()
+    }
+
+    /// Waits until the client has room for another response.
+    pub(super) async fn until_writable(&self) {
+        poll_fn(|context| {
+            *self.0.waiter.borrow_mut() = Some(context.waker().clone());
+            if self.0.is_blocked.get() { Poll::Pending } else { Poll::Ready(()) }
+        })
+        .await;
     }
 
     /// Runs `work` and returns its output, or drops it and returns `None` if the call is cancelled first.

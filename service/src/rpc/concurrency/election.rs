@@ -79,9 +79,12 @@ impl<H: Host> Session<'_, H> {
 
     /// Handles `Observe`: sends the leader's key and value now and whenever they change. If leaders change in
     /// quick succession, only the latest may be reported. It returns only on an error.
+    ///
+    /// While the client does not read, further changes stay in the history, as they do for any watcher.
     pub(super) async fn observe(
         &self,
         message: &[u8],
+        cancel: &CancelToken,
         mut send: impl FnMut(LeaderResponse),
     ) -> Result<(), ConcurrencyError> {
         let request: LeaderRequest = pb::decode(message)?;
@@ -100,6 +103,7 @@ impl<H: Host> Session<'_, H> {
             send(LeaderResponse { header: found.header, kv: Some(kv) });
             let mut is_leader = true;
             while is_leader {
+                stream.unless_evicted(cancel.until_writable()).await?;
                 let response = stream.next().await?;
                 for event in response.events {
                     is_leader &= !is_delete(&event);

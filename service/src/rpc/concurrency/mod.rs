@@ -99,7 +99,7 @@ pub async fn serve(
         Method::ElectionLeader => session.leader(message).await.map(|response| response.encode_to_vec()),
         Method::ElectionResign => session.resign(message).await.map(|response| response.encode_to_vec()),
         Method::ElectionObserve => {
-            let observed = session.observe(message, |response| send(response.encode_to_vec()));
+            let observed = session.observe(message, cancel, |response| send(response.encode_to_vec()));
             let outcome = cancel.run_until_cancelled(observed).await;
             return outcome.unwrap_or(Ok(())).map_err(|error| error.status());
         }

@@ -151,7 +151,9 @@ impl<'a, H: Host> Session<'a, H> {
         start_revision: i64,
     ) -> Result<WatchStream, ConcurrencyError> {
         let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
-        let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        // A local call holds each response in full, so that of a watcher which has fallen behind must be split.
+        let create =
+            WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         self.begin("/etcdserverpb.Watch/Watch", &request).map(WatchStream)
     }
@@ -175,6 +177,14 @@ impl<'a, H: Host> Session<'a, H> {
 }
 
 impl WatchStream {
+    /// Waits for `event` without reading the stream. Fails if the stream is evicted, which ends the charge for the task.
+    pub(super) async fn unless_evicted(
+        &self,
+        event: impl Future<Output = ()>,
+    ) -> Result<(), ConcurrencyError> {
+        self.0.unless_evicted(event).await.map_err(ConcurrencyError::Call)
+    }
+
     /// Waits for the next response. Fails if the stream ends or the watcher is cancelled.
     pub(super) async fn next(&mut self) -> Result<WatchResponse, ConcurrencyError> {
         let response = poll_fn(|context| self.0.poll_message(context)).await;

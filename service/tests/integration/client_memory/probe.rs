@@ -9,7 +9,6 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use net::grpc::{LocalCall, Status};
-use net::h2::THROTTLED_WINDOW_BYTES;
 use service::rpc::concurrency::{self, Winners};
 use service::{ConcurrencyCall, Dispatcher};
 use test_client::frame::FRAME_SIZE_MAX;
@@ -101,7 +100,7 @@ impl Member {
         self.replica_dispatcher().end_concurrency_call(&call, outcome);
     }
 
-    fn accounted_bytes(&self) -> i64 {
+    pub(super) fn accounted_bytes(&self) -> i64 {
         self.0.borrow_mut().dispatchers().map(|dispatcher| dispatcher.usage().accounted_bytes as i64).sum()
     }
 }
@@ -262,9 +261,6 @@ impl Probe {
             self.on_node(|node| {
                 // The client has forgotten most of its streams, and so their windows. It relies on getting
                 // credit.
-                let conn = node.conn(client);
-                let server = node.dispatcher.connections_mut().http2(conn).expect("the connection is open");
-                assert!(part.len() < THROTTLED_WINDOW_BYTES || !server.http().is_throttled());
                 node.write(client, |http2| http2.send_data(stream, part, ends && parts.peek().is_none()));
             });
         }

@@ -10,7 +10,7 @@ use net::pb::etcdserverpb::{self as pb, request_op::Request};
 use net::pb::{v3electionpb, v3lockpb};
 use prost::Message;
 use service::route::KvMethod;
-use service::route::{Method, ROUTES, Route};
+use service::route::{Method, ROUTES, Route, RpcKind};
 
 use super::probe::{Probe, Scenario, check};
 use super::store::{self, LEASE, long_key, op};
@@ -422,6 +422,40 @@ fn memory_of_all_other_calls_is_charged() {
 #[test]
 fn memory_of_closed_streams_is_charged() {
     check([closed_streams()]);
+}
+
+/// A stream that is not read must stop growing, however much there is to send.
+#[test]
+fn every_streaming_method_waits_for_its_window() {
+    const VALUE_BYTES: usize = 50_000;
+    for route in ROUTES.iter().filter(|route| route.kind != RpcKind::Unary) {
+        let request = match route.method {
+            Method::Kv(_) => all_keys().encode_to_vec(),
+            Method::Watch => crate::auth::create("k/1").encode_to_vec(),
+            Method::ElectionObserve => v3electionpb::LeaderRequest { name: "k".into() }.encode_to_vec(),
+            Method::LeaseKeepAlive | Method::Snapshot | Method::HealthWatch => Vec::new(),
+            method => panic!("{method:?} needs a request"),
+        };
+        let hold = move |probe: &mut Probe, _| {
+            let stream = probe.open(route.path, &[]);
+            probe.send(stream, &request, 1, false);
+            let mut charges = Vec::new();
+            for _ in 0..2 {
+                probe.run();
+                let put =
+                    pb::PutRequest { key: "k/1".into(), value: long_key(VALUE_BYTES), ..Default::default() };
+                let (token, puts) = (probe.root_token.clone(), vec![put; 8]);
+                probe
+                    .on_node(|node| store::call_all_as(node, token.as_deref(), "/etcdserverpb.KV/Put", puts));
+                probe.run();
+                charges.push(probe.member.accounted_bytes());
+            }
+            assert!(charges[1] - charges[0] < VALUE_BYTES as i64, "{}: {charges:?}", route.path);
+        };
+        check([Scenario::new(format!("{}: unread stream", route.name()), hold)
+            .on(store::large_value)
+            .growing_the_store()]);
+    }
 }
 
 /// The set of live records reaches the constant of the other tests only in a store of a million records.

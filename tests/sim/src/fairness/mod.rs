@@ -43,8 +43,7 @@ const INPUT_UNITS: [u32; 2] = [64, 200];
 /// The possible limits on client memory, in bytes.
 const CLIENT_MEMORY_BYTES: [usize; 2] = [1 << 20, 2 << 20];
 
-/// The longest time for which a client waits. A large request may wait for a second if hostile clients have
-/// reserved all credit.
+/// The longest time for which a client waits.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Creates the members for `seed` without starting them. One seed in three has a cluster.

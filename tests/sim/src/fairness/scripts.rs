@@ -26,7 +26,7 @@ const PREFIX: &str = "w/";
 /// The TTL of their leases, which outlasts a run.
 const TTL_SECONDS: i64 = 3600;
 
-/// The length of a value that needs flow-control credit.
+/// The length of a value that does not fit into one frame.
 const LARGE_VALUE_BYTES: usize = 40 << 10;
 
 /// The time within which the server acts on a cancellation. It is enough for hundreds of iterations.

@@ -27,15 +27,19 @@ pub(super) struct Backend {
 }
 
 impl Host for Backend {
+    type Thread = ();
+
     fn call_local(&self, path: &str, metadata: Metadata) -> Result<LocalCall, Status> {
         self.host.call_local(path, LocalCaller::Client(metadata, Some(self.remote)))
     }
 
-    async fn in_background<T: Send + 'static>(
-        &self,
-        _: &LocalCall,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
+    fn open_request(&self) -> LocalCall {
+        self.host.dispatcher().connections_mut().open_http_request(Some(self.remote))
+    }
+
+    async fn wait_for_thread(&self, _: &LocalCall) {}
+
+    async fn run_on<T: Send + 'static>(&self, (): (), work: impl FnOnce() -> T + Send + 'static) -> T {
         work()
     }
 }

@@ -23,9 +23,6 @@ pub(super) struct Decoder {
     protocol: WebSocketContext,
     /// The total length of the fragments of an incomplete message that `protocol` holds, in bytes.
     fragment_bytes: usize,
-    /// The length that the frame headers have announced for the incomplete message so far, and whether the
-    /// last of them is among these.
-    announced: (usize, bool),
     message_len_max: usize,
 }
 
@@ -43,13 +40,7 @@ pub(super) enum Decoded {
 impl Decoder {
     /// Creates a decoder for messages of at most `message_len_max` bytes.
     pub(super) fn new(message_len_max: usize) -> Decoder {
-        Decoder {
-            input: Vec::new(),
-            protocol: new_protocol(),
-            fragment_bytes: 0,
-            announced: (0, false),
-            message_len_max,
-        }
+        Decoder { input: Vec::new(), protocol: new_protocol(), fragment_bytes: 0, message_len_max }
     }
 
     /// Appends bytes from the socket.
@@ -63,11 +54,9 @@ impl Decoder {
         self.input.capacity() + 4 * self.fragment_bytes
     }
 
-    /// If the incomplete message is known to have more than `len` bytes, returns an upper bound on its
-    /// length.
-    pub(super) fn len_bound_beyond(&self, len: usize) -> Option<usize> {
-        let (announced, is_final) = self.announced;
-        (announced > len).then_some(if is_final { announced } else { self.message_len_max })
+    /// Returns the number of bytes that have been received and are not part of a complete message yet.
+    pub(super) fn received_len(&self) -> usize {
+        self.fragment_bytes + self.input.len()
     }
 
     /// Consumes one frame, if it is complete.
@@ -87,9 +76,6 @@ impl Decoder {
         if size > self.message_len_max {
             return Err(CapacityError::MessageTooLong { size, max_size: self.message_len_max }.into());
         }
-        if is_data {
-            self.announced = (size, header.is_final);
-        }
         let header_len = cursor.position() as usize;
         if self.input.len() - header_len < payload_len {
             return Ok(Decoded::Incomplete);
@@ -103,7 +89,7 @@ impl Decoder {
             }
             message => {
                 if is_data {
-                    (self.fragment_bytes, self.announced) = (0, (0, false));
+                    self.fragment_bytes = 0;
                     if size > BUFFER_LEN {
                         self.protocol = new_protocol();
                     }

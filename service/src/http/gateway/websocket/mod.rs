@@ -8,8 +8,7 @@
 //! `handshake.rs` accepts the upgrade, and `decoder.rs` assembles the client's messages. This file moves
 //! messages between the socket and the call. Requests and responses take turns, and nothing is read while the
 //! socket cannot be written, so a client that does not read cannot make the server queue responses or pongs.
-//! Incomplete requests and long responses are charged to the call, and so is the work for each frame. A large
-//! message is read only after its memory has been reserved.
+//! Incomplete requests and long responses are charged to the call, and so is the work for each frame.
 
 mod decoder;
 mod handshake;
@@ -23,16 +22,15 @@ use bytes::Bytes;
 use decoder::{Decoded, Decoder};
 use hyper::rt::{Read, ReadBuf, Write};
 use net::grpc::{Code, LocalCall, Metadata, Status};
+use net::h2::abuse::MESSAGE_PROGRESS_BYTES_MIN;
 use tungstenite::protocol::CloseFrame;
 use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tungstenite::protocol::frame::{Frame, FrameHeader};
 use tungstenite::{Error, Message};
 
 use super::json::{self, Method};
-use super::{
-    Host, INLINE_MEMORY_BYTES_MAX, JsonStream, UNRESERVED_LEN_MAX, error_text, parse_units, status_json,
-};
-use crate::http::charge::{WorkMeter, reserve_json, unless_evicted, wait_for_turn};
+use super::{Host, INLINE_MEMORY_BYTES_MAX, JsonStream, error_text, in_background, parse_units, status_json};
+use crate::http::charge::{WorkMeter, wait_for_turn};
 use crate::http::serve::RequestPhase;
 pub use handshake::{Upgrade, accept, is_requested};
 
@@ -47,8 +45,8 @@ const WRITE_LEN: usize = 32 << 10;
 const STEPS_PER_TURN: usize = 64;
 
 /// Serves the call that `upgrade` names on `io`, whose handshake is complete, until the call ends or the
-/// client leaves. A message from the client may have at most `message_len_max` bytes. `on_phase` learns when
-/// a large message is being read, so that a client cannot keep its reservation for ever.
+/// client leaves. A message from the client may have at most `message_len_max` bytes. `on_phase` learns of the
+/// progress of a large message, so that a client cannot leave one incomplete for ever.
 ///
 /// # Errors
 ///
@@ -61,8 +59,7 @@ pub async fn serve<I: Read + Write + Unpin>(
     on_phase: &dyn Fn(RequestPhase),
 ) -> io::Result<()> {
     let (decoder, work) = (Decoder::new(message_len_max), WorkMeter::default());
-    let mut socket =
-        Socket { io, decoder, output: Vec::new(), work, reservation: Reservation::None, on_phase };
+    let mut socket = Socket { io, decoder, output: Vec::new(), work, reported_len: 0, on_phase };
     match open_call(&upgrade, host) {
         Ok(mut responses) => {
             socket.exchange(&mut responses).await?;
@@ -104,16 +101,6 @@ enum Event {
     TooLong,
 }
 
-/// The state of the reservation for the message that is being received.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reservation {
-    /// The message is not known to be large.
-    None,
-    /// The message is not read until its memory has been reserved.
-    Requested,
-    Granted,
-}
-
 /// The server's end of a WebSocket.
 struct Socket<'a, I> {
     io: I,
@@ -121,7 +108,8 @@ struct Socket<'a, I> {
     /// Encoded frames that have not been written yet.
     output: Vec<u8>,
     work: WorkMeter,
-    reservation: Reservation,
+    /// The length of the incomplete message when its progress was last reported.
+    reported_len: usize,
     on_phase: &'a dyn Fn(RequestPhase),
 }
 
@@ -193,7 +181,10 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
             Ok(Decoded::Fragment) => Event::Progress,
             Ok(Decoded::Incomplete) => {
                 call.charge_input(self.decoder.memory_bytes());
-                ready!(self.poll_reserved(context, call));
+                if self.decoder.received_len() >= self.reported_len + MESSAGE_PROGRESS_BYTES_MIN {
+                    self.reported_len = self.decoder.received_len();
+                    (self.on_phase)(RequestPhase::Body);
+                }
                 ready!(poll_admitted(call, context));
                 return self.poll_read(context, call);
             }
@@ -203,22 +194,6 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
         };
         self.work.add_received(call, 0);
         Poll::Ready(Ok(event))
-    }
-
-    /// Polls until the rest of the incomplete message may be read.
-    fn poll_reserved(&mut self, context: &mut Context<'_>, call: &LocalCall) -> Poll<()> {
-        if self.reservation == Reservation::None
-            && let Some(len) = self.decoder.len_bound_beyond(UNRESERVED_LEN_MAX)
-        {
-            reserve_json(call, len);
-            self.reservation = Reservation::Requested;
-        }
-        if self.reservation == Reservation::Requested {
-            ready!(call.poll_reserved(context));
-            self.reservation = Reservation::Granted;
-            (self.on_phase)(RequestPhase::Body);
-        }
-        Poll::Ready(())
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>, call: &LocalCall) -> Poll<io::Result<Event>> {
@@ -232,29 +207,21 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
 
     /// Converts the requests in one message and sends them to the call. A blank message holds none.
     async fn forward<H: Host>(&mut self, text: Bytes, responses: &JsonStream<H>) -> Result<(), Status> {
-        let is_reserved = std::mem::replace(&mut self.reservation, Reservation::None) != Reservation::None;
-        if is_reserved {
-            responses.call().expect_input(0);
+        if self.reported_len > 0 {
+            self.reported_len = 0;
             (self.on_phase)(RequestPhase::Streaming);
         }
-        let is_blank = text.trim_ascii().is_empty();
-        if !is_blank {
-            self.send_requests(text, responses).await?;
+        if text.trim_ascii().is_empty() {
+            return Ok(());
         }
-        // The response to any other message ends its reservation.
-        if is_reserved && (is_blank || responses.method.is_client_streaming()) {
-            responses.call().reserve(0);
-        }
-        Ok(())
-    }
-
-    async fn send_requests<H: Host>(&mut self, text: Bytes, responses: &JsonStream<H>) -> Result<(), Status> {
         let (call, method) = (responses.call(), responses.method.clone());
-        let memory_bytes = json::parse_memory_bytes(&text);
+        let (text_bytes, memory_bytes) = (text.len(), json::parse_memory_bytes(&text));
         let parse = move || method.parse_request(&text);
         let requests = if memory_bytes > INLINE_MEMORY_BYTES_MAX {
-            call.charge_input(self.decoder.memory_bytes() + memory_bytes);
-            let requests = unless_evicted(call, responses.host.in_background(call, parse)).await?;
+            // The buffer of a message may be half empty.
+            call.charge_input(self.decoder.memory_bytes() + 2 * text_bytes);
+            let charge = || call.charge_input(self.decoder.memory_bytes() + memory_bytes);
+            let requests = in_background(&responses.host, call, charge, parse).await?;
             call.charge_input(self.decoder.memory_bytes());
             requests
         } else {

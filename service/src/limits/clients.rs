@@ -10,35 +10,24 @@ use crate::limits::memory::ClientBytes;
 
 /// The resources that one client uses on all of its connections to this thread.
 #[derive(Debug, Default)]
-pub(super) struct Client {
+pub(crate) struct Client {
     pub id: ClientId,
     connections: usize,
     pub memory: ClientBytes,
-    /// The total length of its requests that have been granted credit and have no response yet.
-    pub reserved_bytes: usize,
-    /// The reservations that its deadlocked connections have borrowed in addition, in bytes.
-    pub borrowed_bytes: usize,
-    /// The memory of its requests that wait without a reservation, in bytes.
-    pub backlog_bytes: usize,
-    /// The round of input turns to which the next two fields refer.
-    pub round: u64,
-    /// The units of work that it has used or been promised. The part beyond its share carries over to later
-    /// rounds.
-    pub used_units: i64,
-    /// The units that its connections with lease renewals have used in addition.
-    pub renewal_units: i64,
+    /// The memory of its complete writes that have no response yet, in bytes.
+    pub unanswered_bytes: usize,
 }
 
 /// The clients of one thread. A client has an entry for as long as it has a connection.
 #[derive(Debug, Default)]
-pub(super) struct Clients {
+pub(crate) struct Clients {
     entries: SlotMap<Key, Client>,
     by_id: BTreeMap<ClientId, Key>,
 }
 
 impl Clients {
     /// Counts a further connection of the client `id`, and returns the key of its entry.
-    pub(super) fn join(&mut self, id: ClientId) -> Key {
+    pub(crate) fn join(&mut self, id: ClientId) -> Key {
         let key =
             *self.by_id.entry(id).or_insert_with(|| self.entries.insert(Client { id, ..Client::default() }));
         self.entries[key].connections += 1;
@@ -46,13 +35,13 @@ impl Clients {
     }
 
     /// Counts one connection less. That connection must no longer be charged for anything.
-    pub(super) fn leave(&mut self, key: Key) {
+    pub(crate) fn leave(&mut self, key: Key) {
         let client = &mut self.entries[key];
         client.connections -= 1;
         if client.connections == 0 {
             assert_eq!(
-                (client.memory.held(), client.reserved_bytes, client.borrowed_bytes, client.backlog_bytes),
-                (0, 0, 0, 0),
+                (client.memory.held(), client.unanswered_bytes),
+                (0, 0),
                 "{client:?} has left with charges"
             );
             self.by_id.remove(&client.id);
@@ -61,12 +50,7 @@ impl Clients {
         assert_eq!(self.entries.len(), self.by_id.len(), "a client is missing from the index");
     }
 
-    /// Returns the entry of the client `id`, or `None` if it has no connections.
-    pub(super) fn find(&mut self, id: ClientId) -> Option<&mut Client> {
-        self.by_id.get(&id).map(|&key| &mut self.entries[key])
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Client> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Client> {
         self.entries.values()
     }
 }
