@@ -5,11 +5,15 @@
 //! missed. `benches/README.md` lists the targets.
 
 mod catch_up;
+mod go_program;
 mod interference;
 mod large_store;
+mod neighbours;
 mod outages;
+mod overload;
 mod report;
 mod round_trips;
+mod selection;
 mod side_by_side;
 mod switch_outage;
 mod write_gap;
@@ -25,6 +29,7 @@ use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
 
 use report::Report;
+use selection::Selection;
 
 /// Measures latencies and elapsed times, and fails if one of them misses its target.
 ///
@@ -48,7 +53,8 @@ struct Args {
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
 
-    /// For outages and switch-outage: the file for a copy of the table [default: NAME.md in the test data directory]
+    /// For outages, switch-outage and neighbours: the file for a copy of the table [default: NAME.md in the test data
+    /// directory]
     #[arg(long, value_name = "FILE")]
     table: Option<PathBuf>,
 
@@ -59,6 +65,12 @@ struct Args {
 
     #[command(flatten)]
     large_store: large_store::Options,
+
+    #[command(flatten)]
+    selection: Selection,
+
+    #[command(flatten)]
+    neighbours: neighbours::Options,
 
     #[command(flatten)]
     outages: outages::Options,
@@ -84,6 +96,10 @@ enum Measurement {
     Floods,
     /// Requests for cached keys while disk reads are stalled (Kontiki with test-only flags)
     Stall,
+    /// Modest calls and a lease beside a greedy load from the same client (needs root, etcd and Go)
+    Neighbours,
+    /// Large uploads and unread responses under a memory limit (Kontiki only; needs root, etcd, Go, Caddy and HAProxy)
+    Overload,
     /// The outages of clients during a fault on one of three members (needs root, etcd, Go and HAProxy)
     Outages,
     /// The pause in writes during a switch from etcd, and during a rollback (needs etcd)
@@ -106,9 +122,14 @@ impl Measurement {
             Measurement::Lists => interference::lists(binary, args.full, report),
             Measurement::Floods => interference::floods(binary, args.full, report),
             Measurement::Stall => interference::stalled_reads(binary, report),
+            Measurement::Neighbours => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("neighbours.md"));
+                neighbours::run(binary, &args.neighbours, &args.selection, &table, report)
+            }
+            Measurement::Overload => overload::run(binary, &args.selection, report),
             Measurement::Outages => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("outages.md"));
-                outages::run(binary, &args.outages, &table, report)
+                outages::run(binary, &args.outages, &args.selection, &table, report)
             }
             Measurement::SwitchOutage => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("switch-outage.md"));
@@ -135,7 +156,7 @@ fn main() -> Result<ExitCode> {
         args.measurements = vec![Measurement::Lists, Measurement::Floods, Measurement::Stall];
     }
     let binary = Binary { flags: args.server_flags.clone(), ..Binary::subject()? };
-    if let Some(outcome) = outages::run_as_child(&binary, &args.outages) {
+    if let Some(outcome) = outages::run_as_child(&binary, &args.outages, &args.selection) {
         return outcome.map(|()| ExitCode::SUCCESS);
     }
     let mut report = Report::default();

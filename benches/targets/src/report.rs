@@ -57,13 +57,15 @@ impl Report {
     }
 }
 
+/// Returns the name and the version of the server `binary`.
+pub(crate) fn version(binary: &Binary) -> Result<String> {
+    let lines = binary.run(&["--version"], HANG_TIMEOUT)?.output;
+    let line = lines.iter().find(|line| line.starts_with("Kontiki")).or(lines.first());
+    Ok(line.map(|line| line.replace(" Version:", "")).unwrap_or_default())
+}
+
 /// Returns a Markdown table with the date, the host and the versions of `subject` and etcd. More rows can follow.
 pub(crate) fn describe_setup(subject: &Binary) -> Result<String> {
-    let version = |binary: &Binary| -> Result<String> {
-        let lines = binary.run(&["--version"], HANG_TIMEOUT)?.output;
-        let line = lines.iter().find(|line| line.starts_with("Kontiki")).or(lines.first());
-        Ok(line.map(|line| line.replace(" Version:", "")).unwrap_or_default())
-    };
     Ok(format!(
         "| Setup | |\n|---|---|\n| Date | {} |\n| Host | Linux {}, {} CPUs |\n| Servers | {}, {} |\n",
         String::from_utf8_lossy(&Command::new("date").arg("+%F").output()?.stdout).trim(),

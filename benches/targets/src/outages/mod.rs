@@ -26,8 +26,9 @@ use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
 
+use crate::go_program::GoProgram;
 use crate::report::{Report, describe_setup};
-use program::Program;
+use crate::selection::Selection;
 use row::{Client, Column, Contender, LIGHT_INTERVAL, Row};
 use single_try::Outcome;
 use table::Table;
@@ -40,17 +41,9 @@ const STAGGER: Duration = Duration::from_secs(3);
 #[derive(Debug, clap::Args)]
 #[group(id = "outages")]
 pub(crate) struct Options {
-    /// For outages: only the rows whose name contains one of these texts, such as kill-leader, disk or follower
-    #[arg(long, value_name = "TEXT", value_delimiter = ',')]
-    rows: Vec<String>,
-
     /// For outages: the number of tries for each row and server
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     tries: u32,
-
-    /// For outages: the number of tries that run at the same time
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    jobs: u32,
 
     /// For outages: the time between two writes, and between two reads, which is the resolution of the gaps
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
@@ -69,17 +62,8 @@ pub(crate) struct Options {
     single_try: Option<Contender>,
 }
 
-impl Options {
-    fn selected_rows(&self) -> Result<Vec<Row>> {
-        let rows = Row::select(&self.rows);
-        let all: Vec<_> = Row::select(&[]).iter().map(Row::to_string).collect();
-        ensure!(!rows.is_empty(), "--rows selects none of {}", all.join(", "));
-        Ok(rows)
-    }
-}
-
 /// Runs one try if this process is the child that [`run`] has started for it, and returns `None` otherwise.
-pub(crate) fn run_as_child(subject: &Binary, options: &Options) -> Option<Result<()>> {
+pub(crate) fn run_as_child(subject: &Binary, options: &Options, selection: &Selection) -> Option<Result<()>> {
     let measure = |contender| {
         let binary = if contender == Contender::Etcd { Binary::etcd()? } else { subject.clone() };
         let load = single_try::Load {
@@ -87,18 +71,25 @@ pub(crate) fn run_as_child(subject: &Binary, options: &Options) -> Option<Result
             duration: Duration::from_secs(options.fault_seconds),
             value_bytes: options.value_bytes,
         };
-        single_try::run(&binary, options.selected_rows()?[0], load)?.print();
+        single_try::run(&binary, selection.filter(Row::all())?[0], load)?.print();
         Ok(())
     };
     options.single_try.map(measure)
 }
 
 /// Measures the selected rows, with the two servers alternating, and writes the report to `path`.
-pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut Report) -> Result<()> {
-    let rows = options.selected_rows()?;
-    let mut text = introduction(subject, options)?;
+pub(crate) fn run(
+    subject: &Binary,
+    options: &Options,
+    selection: &Selection,
+    path: &Path,
+    report: &mut Report,
+) -> Result<()> {
+    let rows = selection.filter(Row::all())?;
+    let jobs = selection.jobs.unwrap_or(1);
+    let mut text = introduction(subject, options, jobs)?;
     program::REQUESTS.build()?;
-    program::WATCHES.into_iter().try_for_each(Program::build)?;
+    program::WATCHES.into_iter().try_for_each(GoProgram::build)?;
     let logs = scratch_root().join("outages");
     fs::create_dir_all(&logs)?;
     println!("  The log of each try is in {}.", logs.display());
@@ -119,7 +110,7 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
         WatchFailure::ALL.map(|failure| WatchTable { failure, rows: rows.clone(), tries: Vec::new() });
     let (next, (sender, outcomes)) = (AtomicUsize::new(0), mpsc::channel());
     thread::scope(|scope| {
-        for job in 0..options.jobs {
+        for job in 0..jobs {
             let (sender, queue, next, logs) = (sender.clone(), &queue, &next, &logs);
             scope.spawn(move || {
                 thread::sleep(STAGGER * job);
@@ -186,7 +177,7 @@ fn run_child(
 }
 
 /// Returns the title of the report, and the description of the setup.
-fn introduction(subject: &Binary, options: &Options) -> Result<String> {
+fn introduction(subject: &Binary, options: &Options, jobs: u32) -> Result<String> {
     Ok(format!(
         "# Outages\n\n\
          `cargo xtask targets outages` wrote this report. [The method](../../README.md#outages) explains the columns.\n\n\
@@ -196,7 +187,7 @@ fn introduction(subject: &Binary, options: &Options) -> Result<String> {
          client, during {} s of each fault |\n\n",
         describe_setup(subject)?,
         options.tries,
-        options.jobs,
+        jobs,
         options.value_bytes,
         options.interval_ms,
         LIGHT_INTERVAL.as_millis(),

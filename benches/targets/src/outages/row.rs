@@ -27,13 +27,11 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Returns the rows whose name contains one of `filters`, or all rows if there is no filter.
-    pub(super) fn select(filters: &[String]) -> Vec<Row> {
+    /// Returns every row, in the order of the report.
+    pub(super) fn all() -> Vec<Row> {
         let on_each_role = |&fault| [true, false].map(|is_on_leader| Row { fault, is_on_leader });
-        let is_selected =
-            |row: &Row| filters.is_empty() || filters.iter().any(|text| row.to_string().contains(text));
         let exists = |row: &Row| !(row.fault == Fault::BrokenLink && row.is_on_leader);
-        Fault::value_variants().iter().flat_map(on_each_role).filter(exists).filter(is_selected).collect()
+        Fault::value_variants().iter().flat_map(on_each_role).filter(exists).collect()
     }
 
     /// Returns the first part of the row's name.

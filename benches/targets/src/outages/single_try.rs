@@ -105,7 +105,7 @@ fn measure(
         format!("-recovery-timeout={RECOVERY_TIMEOUT:?}"),
         format!("-value-bytes={}", load.value_bytes),
     ];
-    let mut client = program::REQUESTS.start(&endpoints, certificates, &flags)?;
+    let mut client = RunningProgram::start(program::REQUESTS, &endpoints, certificates, &flags)?;
     // The watches are opened during the warm-up of the other clients.
     let mut watchers = start_watchers(&endpoints, certificates)?;
     client.read_line()?;
@@ -161,7 +161,7 @@ fn start_watchers(endpoints: &[String], certificates: &Path) -> Result<Vec<Runni
     let flags = [format!("-group-size={GROUP_SIZE}"), format!("-delay-max={GAP_MAX:?}")];
     let mut watchers = Vec::new();
     for program in program::WATCHES {
-        watchers.push(program.start(endpoints, certificates, &flags)?);
+        watchers.push(RunningProgram::start(program, endpoints, certificates, &flags)?);
     }
     for watcher in &mut watchers {
         watcher.read_line()?;
