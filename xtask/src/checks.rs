@@ -168,6 +168,7 @@ pub(crate) fn release() -> Vec<Check> {
     checks.extend(process_checks());
     checks.extend(deployment_checks());
     checks.extend(compatibility_checks());
+    checks.extend(sharing_checks());
     checks.extend([
         packaged_check("power-cut", 110, [xtask(&["power-cut", "--server", &packaged_server()])]),
         packaged_check("tour", 50, [xtask(&["tour", "--server", &packaged_server()])]),
@@ -187,7 +188,7 @@ pub(crate) fn release() -> Vec<Check> {
 fn builds() -> Vec<Check> {
     let tests = || Step::cargo(["test", "--workspace", "--no-run"]);
     let debug = [tests(), tests().args(["--test", "process", "--test", "long_runs"])];
-    let programs = ["kontiki", "differential", "counts", "costs"].map(build_program);
+    let programs = ["kontiki", "differential", "counts", "costs", "targets"].map(build_program);
     let suite =
         |name| check(&format!("build/{name}"), [script(&format!("borrowed/{name}/run.sh"), &["--build"])]);
     vec![
@@ -303,6 +304,18 @@ fn compatibility_checks() -> Vec<Check> {
         [full_disk.env("ETCD_KONTIKI_THREADS", MAIN[1])],
     ));
     checks
+}
+
+/// Returns the measurements of how clients share a server. Their targets are relative to etcd's figures in the same run,
+/// or do not concern time.
+fn sharing_checks() -> [Check; 2] {
+    // Every load runs on loopback and on the slow link. The other settings get the large requests and the lists.
+    let neighbours = ["neighbours", "--rows", "loopback/,slow/,puts-100kb,puts-1mb,lists"];
+    [&neighbours[..], &["overload"]].map(|args| {
+        let server_flags = ["--", "--kontiki-threads=3", "--kontiki-io-backend=epoll"];
+        let steps = program("targets", &[args, &server_flags].concat());
+        packaged_check(&format!("sharing/{}", args[0]), 200, steps).after(&[DEBUG, ETCD]).locks("sharing")
+    })
 }
 
 /// Returns the runs of the simulator. Together, they include the seeds of CI.
