@@ -43,6 +43,7 @@
 //! - [`usage`] finds the busiest clients and key prefixes.
 //! - [`gocompat`] reproduces Go's syntax and error texts where they are visible to etcd's users.
 
+mod buffer;
 pub mod gocompat;
 pub mod grpc;
 pub mod h2;

@@ -48,6 +48,7 @@ storage:
   className: ""
 
 # Do not set a CPU limit. The kernel enforces it by pausing the process, which can cause leader elections.
+# The members derive their limit on client memory from limits.memory. Without it, clients can take up to 3 GiB.
 resources:
   requests:
     cpu: 500m

@@ -12,6 +12,7 @@ use super::frame::PREFIX_LEN;
 use super::metadata::{Metadata, MethodId, MethodKind};
 use super::stats::{CallStats, CallTimings, CompletedCall};
 use super::status::Code;
+use crate::buffer;
 use crate::h2::abuse::{
     FREE_SLOT_COST_BYTES, MESSAGE_PROGRESS_BYTES_MIN, STREAM_COST_BYTES, WARM_SLOT_COUNT_MAX,
 };
@@ -242,8 +243,7 @@ impl Call {
     /// [`INBOX_READ_BYTES_MAX`] bytes have been delivered, to amortize the copy.
     pub(super) fn discard_delivered(&mut self) {
         if self.inbox_read == self.inbox.len() || self.kind == MethodKind::OneMessage {
-            self.inbox.clear();
-            self.inbox.shrink_to(RETAINED_BYTES_MAX);
+            buffer::recycle(&mut self.inbox, RETAINED_BYTES_MAX);
             self.inbox_read = 0;
         } else if self.inbox_read >= INBOX_READ_BYTES_MAX {
             self.inbox.drain(..self.inbox_read);
@@ -254,11 +254,9 @@ impl Call {
     /// Frees the buffers of a finished call and removes them from the connection's memory accounting.
     pub(super) fn release(&mut self, http: &mut Connection) {
         let retained = if self.id.0.slot() < WARM_SLOT_COUNT_MAX { RETAINED_BYTES_MAX } else { 0 };
-        self.inbox.clear();
-        self.inbox.shrink_to(retained);
+        buffer::recycle(&mut self.inbox, retained);
         self.inbox_read = 0;
-        self.metadata.text.clear();
-        self.metadata.text.shrink_to(retained);
+        buffer::recycle(&mut self.metadata.text, retained);
         self.charged_bytes = 0;
         http.account_memory(0, std::mem::take(&mut self.accounted_bytes));
     }

@@ -343,8 +343,8 @@ impl Drop for LocalCall {
 pub enum LargeResponse {
     /// The message waits for this many bytes of memory.
     Delayed(usize),
-    /// The message is being assembled or converted, which does not depend on the client.
-    Building,
+    /// The message is being assembled or converted. The caller has yet to take this many bytes of it.
+    Building(usize),
     /// The message stays in memory until the client has read it.
     Sending,
 }
@@ -460,11 +460,15 @@ impl LocalServer {
         } else if shared.stored.len() > UNREAD_BYTES_MAX {
             Some(LargeResponse::Sending)
         } else if self.call.message_left > 0 && !self.is_delayed {
-            Some(LargeResponse::Building)
+            Some(LargeResponse::Building(self.partial.len() + self.call.message_left as usize))
         } else if is_converted || shared.responses.bytes > UNREAD_BYTES_MAX {
             // The caller of a stream converts a message only when its client has taken the previous one.
             let is_only_message = !self.is_live() && self.message_count == 1;
-            Some(if is_only_message { LargeResponse::Building } else { LargeResponse::Sending })
+            Some(if is_only_message {
+                LargeResponse::Building(shared.responses.bytes)
+            } else {
+                LargeResponse::Sending
+            })
         } else {
             self.is_delayed.then_some(LargeResponse::Delayed(self.call.message_left as usize))
         }

@@ -74,7 +74,7 @@ pub fn remedy(limit: &str) -> &'static str {
         }
         MEMORY_FULL_ALL => {
             "this client held the most memory; check that it reads its responses, reduce its \
-             watchers and concurrent requests, or raise --kontiki-client-memory-bytes"
+             watchers and concurrent requests, or give the member more memory (see --kontiki-client-memory-bytes)"
         }
         "handshake timeout" | "header timeout" | MESSAGE_TIMEOUT => {
             "the client did not finish sending in time; check for a hung client or a slow network"

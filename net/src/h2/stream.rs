@@ -25,6 +25,7 @@ use super::cancellations::Cancellations;
 use super::error::Reason;
 use super::flow::SendWindow;
 use super::frame;
+use crate::buffer;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -123,8 +124,7 @@ impl Stream {
 
     /// Empties the queue and frees most of its memory.
     pub(super) fn clear_queue(&mut self) {
-        self.queue.clear();
-        self.queue.shrink_to(QUEUE_RETAINED_BYTES_MAX);
+        buffer::recycle(&mut self.queue, QUEUE_RETAINED_BYTES_MAX);
         self.queue_sent = 0;
     }
 }

@@ -92,13 +92,24 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
 
 /// Creates and logs the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
 pub(super) fn client_memory(config: &Config, index_bytes: u64, log: &Logger) -> service::ClientMemory {
+    let limits = MemoryLimits::read();
     let (bytes, source) = match config.client_memory_bytes {
-        0 => default_client_memory(MemoryLimits::read(), index_bytes),
+        0 => default_client_memory(limits, index_bytes),
         bytes => (bytes, "--kontiki-client-memory-bytes"),
     };
     let bytes_min = request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES).saturating_mul(4);
+    let source = if bytes < bytes_min as u64 { "--max-request-bytes" } else { source };
     let bytes = bytes.max(bytes_min as u64);
     log.info("limiting the memory for clients", &[("limit-bytes", &bytes), ("source", &source)]);
+    if let Some(cgroup_bytes) = limits.cgroup_bytes
+        && bytes > cgroup_bytes / 2
+    {
+        let remedy = format!("remove or lower {source}, or give the member more memory");
+        log.warn(
+            "clients may hold so much memory that the member is killed",
+            &[("limit-bytes", &bytes), ("cgroup-bytes", &cgroup_bytes), ("remedy", &remedy)],
+        );
+    }
     service::ClientMemory::new(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 

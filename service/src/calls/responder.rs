@@ -288,8 +288,8 @@ impl Responder {
             let call_key = CallKey { conn, call };
             let Some((SendState { is_loading: false, .. }, task)) = send_state(&mut open.calls, call_key)
             else {
-                connection.server.poll_writable();
-                wake_producer(call_key, open);
+                let (_, room) = connection.server.poll_writable().expect("the call has kept its turn");
+                wake_producer(call_key, room, open);
                 continue;
             };
             let is_granted = granted_task == Some(task) && units_left > 0;
@@ -401,9 +401,9 @@ fn send_state(calls: &mut Calls, call_key: CallKey) -> Option<(&mut SendState, T
 }
 
 /// Passes the turn of a call on to the other thread or the task that produces its output, if there is one.
-fn wake_producer(call_key: CallKey, open: &mut OpenCalls) {
+fn wake_producer(call_key: CallKey, turn_bytes: usize, open: &mut OpenCalls) {
     if let Some((forwarder, forwarded)) = open.forwarded(call_key) {
-        forwarder.grant_credit(forwarded);
+        forwarder.grant_credit(forwarded, turn_bytes);
     } else if let Some(CallState::Concurrency { guard, .. }) = open.calls.get(call_key) {
         guard.set_writable(true);
     }

@@ -29,14 +29,17 @@ use crate::limits::memory::{Holder, MemoryAccount, SILENCE_TIME};
 
 /// The message of a call that is ended to free memory.
 const LIMIT_MESSAGE: &str = "etcdserver: clients hold too much memory, and this client holds the most; \
-    reduce its watchers and concurrent requests, or raise --kontiki-client-memory-bytes; a write may still \
-    take effect";
+    reduce its watchers and concurrent requests, or give the member more memory (see \
+    --kontiki-client-memory-bytes); a write may still take effect";
 
 /// Maximum number of rejections that are kept for the log between two timer ticks.
 const REJECTIONS_MAX: usize = 1024;
 
 /// The number of HTTP/2 calls that one iteration may end to free memory. The input of an iteration starts fewer.
 const EVICTED_CALLS_MAX: usize = 16 << 10;
+
+/// A connection gives up its memory divided by this number at a time, because each step visits all of its calls.
+const SHRINK_DIVISOR: usize = 16;
 
 /// Input beyond this length is more than lease renewals.
 const RENEWAL_INPUT_BYTES_MAX: usize = 8 << 10;
@@ -277,7 +280,7 @@ impl Admission {
         self.record(connection, connection.server.memory_bytes(), unanswered_bytes);
         if connection.share.input == Input::AwaitsAnswers && !self.must_answer_first(connection) {
             connection.share.input = Input::Open;
-            self.resume(conn);
+            self.pause(conn, connection, TURN_UNITS_MIN);
         }
     }
 
@@ -286,13 +289,13 @@ impl Admission {
         let Some(client) = self.client_of(connection) else { return };
         let Connection { server: Transport::Local(server, _), share, .. } = connection else { return };
         let (stage, active_at) = (server.large_response(), share.active_at.unwrap_or(self.now));
-        self.large_responses.record(client, conn, stage, active_at);
+        self.large_responses.record(self.now, client, conn, stage, active_at);
         if let Some(LargeResponse::Delayed(len)) = stage
             && !share.awaits_memory
         {
-            if self.large_responses.start(self.now, client, conn, len, self.memory.spare_bytes()) {
+            if self.large_responses.start(self.now, client, conn, len, self.memory.free()) {
                 server.allow_response(false);
-                self.large_responses.record(client, conn, server.large_response(), active_at);
+                self.large_responses.record(self.now, client, conn, server.large_response(), active_at);
             } else {
                 share.awaits_memory = true;
             }
@@ -303,7 +306,7 @@ impl Admission {
     #[inline]
     pub(super) fn allow_large_responses(&mut self, table: &mut Table) {
         while self.large_responses.has_waiting()
-            && let Some(conn) = self.large_responses.pop(self.now, self.memory.spare_bytes())
+            && let Some(conn) = self.large_responses.pop(self.now, self.memory.free())
         {
             if let Some(connection) = table.get_mut(conn.0)
                 && let Transport::Local(server, _) = &mut connection.server
@@ -332,7 +335,7 @@ impl Admission {
     fn release(&mut self, conn: ConnId, connection: &mut Connection) {
         self.record(connection, 0, 0);
         if let Some(client) = self.client_of(connection) {
-            self.large_responses.record(client, conn, None, self.now);
+            self.large_responses.record(self.now, client, conn, None, self.now);
         }
     }
 
@@ -369,10 +372,11 @@ impl Admission {
             && connection.server.awaits_client()
     }
 
-    /// Frees half of the memory of a connection by ending its largest calls, or else evicts it. The caller must release
+    /// Frees a part of the memory of a connection by ending its largest calls, or else evicts it. The caller must release
     /// the aborted calls.
     pub(crate) fn shrink(&mut self, conn: ConnId, connection: &mut Connection) {
-        let target_bytes = connection.share.memory_bytes / 2;
+        let held_bytes = connection.share.memory_bytes;
+        let target_bytes = held_bytes - held_bytes.div_ceil(SHRINK_DIVISOR);
         match &mut connection.server {
             Transport::Http2(server) => {
                 let status = Status::new(Code::ResourceExhausted, LIMIT_MESSAGE);

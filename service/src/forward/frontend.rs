@@ -6,8 +6,8 @@ use std::collections::HashSet;
 use net::grpc::CallId;
 use slotmap::SlotMap;
 
-use super::WINDOW_BYTES;
 use super::batch::{Backlog, CallHead, ITEM_BYTES, Request, RequestBatch};
+use super::{WINDOW_BYTES, WITHHELD_BYTES_MAX};
 use crate::ids::{CallKey, Key};
 
 /// Identifies a forwarded call on both threads.
@@ -29,7 +29,7 @@ struct Entry {
     call_key: CallKey,
     /// The memory held for the call in the backlog, in transit and on the replica thread.
     charged_bytes: usize,
-    /// Bytes of the response for which the replica thread has not been given new credit.
+    /// The part of the window for which the replica thread has not been given new credit.
     uncredited_bytes: usize,
     /// The position at which the client held up the response when that was last checked.
     blocked_position: Option<u64>,
@@ -58,7 +58,7 @@ impl Forwarder {
         let call = ForwardedCall(self.calls.insert(Entry {
             call_key,
             charged_bytes,
-            uncredited_bytes: 0,
+            uncredited_bytes: WITHHELD_BYTES_MAX,
             blocked_position: None,
         }));
         let item = match request {
@@ -128,9 +128,13 @@ impl Forwarder {
         self.backlog.push(call.id(), Request::HalfClose, &[]);
     }
 
-    /// Lets the replica thread continue a response, because the client has taken it so far.
-    pub(crate) fn grant_credit(&mut self, call: ForwardedCall) {
-        let bytes = std::mem::take(&mut self.calls[call.0].uncredited_bytes);
+    /// Lets the replica thread continue a response, because the client has taken it so far and its stream has a turn
+    /// of `turn_bytes`. Any more would wait in memory, for each of possibly thousands of calls.
+    pub(crate) fn grant_credit(&mut self, call: ForwardedCall, turn_bytes: usize) {
+        let withheld_bytes = WINDOW_BYTES.saturating_sub(turn_bytes).min(WITHHELD_BYTES_MAX);
+        let entry = &mut self.calls[call.0];
+        let bytes = entry.uncredited_bytes.saturating_sub(withheld_bytes);
+        entry.uncredited_bytes -= bytes;
         self.backlog.push(call.id(), Request::Credit(bytes), &[]);
     }
 

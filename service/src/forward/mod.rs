@@ -25,7 +25,7 @@
 //!   that send the most are then paused, so the backlog stays short for the others.
 //! - The replica thread takes no requests from a frontend thread, and encodes no streamed responses for it,
 //!   while a full batch of responses has not been polled.
-//! - A streamed response pauses while 64 KiB of it have not been passed on to the client.
+//! - A streamed response is at most one turn of its stream ahead of the client, which is between 16 and 64 KiB.
 
 mod batch;
 mod frontend;
@@ -40,3 +40,6 @@ pub(crate) use replica::FrontendServer;
 
 /// The bytes of a streamed response that the replica thread may send before it needs more credit.
 const WINDOW_BYTES: usize = 64 << 10;
+
+/// The credit that is withheld from a new call, and from one whose connection is saturated. It leaves one turn.
+const WITHHELD_BYTES_MAX: usize = WINDOW_BYTES - net::h2::TURN_BYTES;

@@ -4,8 +4,8 @@
 use net::grpc::stats::CallTimings;
 use net::grpc::{CallId, Metadata, MethodId, Status, frame};
 
-use super::WINDOW_BYTES;
 use super::batch::{Backlog, CallHead, ITEM_BYTES, Response, ResponseBatch};
+use super::{WINDOW_BYTES, WITHHELD_BYTES_MAX};
 use crate::authn::Credentials;
 use crate::ids::Source;
 use crate::limits::fair_queue::FairQueue;
@@ -20,7 +20,7 @@ struct Call {
     initial_charge: usize,
     /// The frontend thread's charge for the requests that have arrived here, once it has seen all responses.
     charged_bytes: usize,
-    /// Bytes of the response that have been sent and for which no credit has come back.
+    /// The part of the window that has been sent or withheld, and for which no credit has come back.
     uncredited_bytes: usize,
     /// The number of times that the frontend thread has sent credit, or has reported that the client is reading.
     credit_count: u64,
@@ -87,7 +87,7 @@ impl FrontendServer {
             timings: CallTimings::default(),
             initial_charge,
             charged_bytes: initial_charge,
-            uncredited_bytes: 0,
+            uncredited_bytes: WITHHELD_BYTES_MAX,
             credit_count: 0,
             message_left: 0,
             wants_writable: false,
@@ -103,7 +103,7 @@ impl FrontendServer {
         }
     }
 
-    /// Records that the client has been sent `bytes` more bytes of a call's response.
+    /// Records that `bytes` more bytes of a call's response may be sent.
     pub(crate) fn on_credit(&mut self, id: CallId, bytes: usize) {
         let Some(call) = self.call_mut(id) else { return };
         assert!(bytes <= call.uncredited_bytes, "credit for {bytes} of {} bytes", call.uncredited_bytes);
@@ -231,13 +231,8 @@ impl FrontendServer {
         self.writable.len()
     }
 
-    /// Returns the bytes of the call's response that its client is not known to have taken.
-    fn queued(&self, id: CallId) -> usize {
-        self.call(id).map_or(0, |call| call.uncredited_bytes)
-    }
-
     pub(crate) fn can_send_unchunked(&self, id: CallId, len: usize) -> bool {
-        self.queued(id) + len <= WINDOW_BYTES
+        self.call(id).map_or(0, |call| call.uncredited_bytes) + len <= WINDOW_BYTES
     }
 
     pub(crate) fn blocked_position(&self, id: CallId) -> Option<u64> {

@@ -23,8 +23,8 @@ use crate::ids::ClientId;
 /// A client is *silent* if it has left an upload unfinished, or a JSON response unread, for this long.
 pub(crate) const SILENCE_TIME: Duration = Duration::from_secs(2);
 
-/// Memory is short while more than the limit divided by this number is in use. The rest leaves room for responses
-/// that become several times as long in JSON.
+/// Memory is short while less than the limit divided by this number is left. A connection that is not read cannot renew
+/// leases or answer PINGs, so this begins only when its calls would soon be ended.
 const SHORT_DIVISOR: usize = 4;
 
 /// While memory is short, the unanswered writes of a client may take the limit divided by this number.
@@ -89,6 +89,14 @@ impl ClientBytes {
     }
 }
 
+/// The memory that can still be taken before it is short.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FreeMemory {
+    pub bytes: usize,
+    /// The number of threads that may take it.
+    pub threads: usize,
+}
+
 /// A connection that holds memory. The greatest one loses calls first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder<T> {
@@ -142,9 +150,10 @@ impl MemoryAccount {
         self.shared.used_bytes() - self.reported_bytes + self.bytes
     }
 
-    /// Returns the bytes that can still be taken before memory is short.
-    pub(crate) fn spare_bytes(&self) -> usize {
-        (self.shared.limit_bytes / SHORT_DIVISOR).saturating_sub(self.used_bytes())
+    /// Returns the memory that can still be taken before it is short.
+    pub(crate) fn free(&self) -> FreeMemory {
+        let short_bytes = self.shared.limit_bytes - self.shared.limit_bytes / SHORT_DIVISOR;
+        FreeMemory { bytes: short_bytes.saturating_sub(self.used_bytes()), threads: self.threads() }
     }
 
     /// Returns whether some writes of a client must be answered before it sends more, if they hold `unanswered_bytes`
@@ -152,7 +161,7 @@ impl MemoryAccount {
     #[inline]
     pub(crate) fn must_answer_first(&self, unanswered_bytes: usize) -> bool {
         unanswered_bytes * self.threads() > self.shared.limit_bytes / UNANSWERED_DIVISOR
-            && self.spare_bytes() == 0
+            && self.free().bytes == 0
     }
 
     /// Records that a connection of the client `id` now holds `new` bytes instead of `old`.
@@ -295,8 +304,8 @@ mod tests {
     #[test]
     fn writes_hold_up_input_only_if_they_are_many_and_memory_is_short() {
         let mut thread = Thread::new(&Arc::new(ClientMemory::new(1600)));
-        thread.hold(1, 399);
-        assert!(!thread.0.must_answer_first(399));
+        thread.hold(1, 1199);
+        assert!(!thread.0.must_answer_first(1199));
         thread.hold(2, 1);
         assert!(thread.0.must_answer_first(101) && !thread.0.must_answer_first(100));
     }

@@ -267,7 +267,7 @@ fn flood_with_reads(node: &mut Node, connections: usize) -> Vec<(usize, Vec<u32>
     offenders.into_iter().map(|client| (client, burst(node, client, RANGE, &[], &read, 500))).collect()
 }
 
-fn started_calls(node: &Node) -> u64 {
+pub(super) fn started_calls(node: &Node) -> u64 {
     node.dispatcher.connections().call_stats().counts().iter().map(|counts| counts.started).sum()
 }
 

@@ -203,20 +203,16 @@ fn write_that_the_memory_limit_ends_is_not_reported_as_dropped() {
     assert!(status.message.contains("may still take effect"), "{}", status.message);
 
     node.block_wal(true);
-    // Further writes would wait, so idle streams exceed the limit. The writes are the largest calls.
-    let writes = (0..5).map(|n| {
-        let stream = node.send(client, PUT, &put(&n.to_string(), &"v".repeat(1000 - n)));
-        node.run_until_idle();
-        (n, stream)
-    });
-    let writes: Vec<_> = writes.collect();
+    // Further writes would wait, so idle streams exceed the limit. The write is the largest call.
+    let stream = node.send(client, PUT, &put("remote", &"v".repeat(1500)));
+    node.run_until_idle();
     (0..70).for_each(|_| _ = node.open_stream(client, "/etcdserverpb.Watch/Watch", &[]));
+    node.run_until_idle();
     node.block_wal(false);
     node.run_until_idle();
-    let mut failed = writes.into_iter().filter_map(|(n, stream)| {
-        node.take_response::<pb::PutResponse>(client, stream).err().map(|(_, message)| (n, message))
-    });
-    let (n, message) = failed.next().expect("the limit has ended a write");
-    assert_eq!(node.call::<pb::RangeResponse>(client, RANGE, &count(&n.to_string())).unwrap().count, 1);
+    let (_, message) =
+        node.take_response::<pb::PutResponse>(client, stream).expect_err("the limit ends the write");
+    let other = node.connect(WINDOW);
+    assert_eq!(node.call::<pb::RangeResponse>(other, RANGE, &count("remote")).unwrap().count, 1);
     assert!(message.contains("may still take effect"), "{message}");
 }

@@ -10,7 +10,7 @@ use prost::Message;
 use service::ConnKind;
 use test_client::grpc::{compress, frame_message};
 
-use super::fairness::{assert_succeeded, connect, ended, limit_memory, on_both_threads};
+use super::fairness::{assert_succeeded, connect, ended, limit_memory, on_both_threads, started_calls};
 use super::node::{INPUT_UNITS, Node};
 use super::{PUT, RANGE, WINDOW, get, put};
 
@@ -92,7 +92,7 @@ fn pipelined_puts_wait_instead_of_exceeding_the_limit() {
 
 #[test]
 fn compressed_puts_count_with_their_decompressed_length() {
-    check_puts_wait(ConnKind::Grpc, [1, 1, 2, 12], &gzip_body(LARGE));
+    check_puts_wait(ConnKind::Grpc, [1, 1, 2, 30], &gzip_body(LIMIT_BYTES / 10));
 }
 
 #[test]
@@ -153,5 +153,48 @@ fn silent_uploads_delay_nobody_and_are_evicted_before_larger_ones_of_their_clien
         assert_succeeded(&mut node, client, &streams);
         assert!(silent.iter().any(|&(client, stream)| node.stream(client, stream).status == Some(8)));
         assert!(memory.used_bytes() <= LIMIT_BYTES);
+    });
+}
+
+#[test]
+fn small_excess_ends_few_uploads_and_they_are_counted_as_failures() {
+    limit_memory(LIMIT_BYTES);
+    let mut node = Node::new();
+    let client = connect(&mut node, 1);
+    let mut streams = Vec::new();
+    while ended(&mut node, client, &streams) == 0 {
+        let stream = node.open_stream(client, PUT, &[]);
+        node.push_body(client, stream, &put_body(20_000)[..10_000], false);
+        node.run_until_idle();
+        streams.push(stream);
+    }
+    let failures = ended(&mut node, client, &streams);
+    assert!(failures < streams.len() / 10, "{failures} of {} uploads were ended", streams.len());
+    assert_eq!(started_calls(&node), failures as u64);
+}
+
+/// The responses to writes come from the replica thread, which must not send them faster than the client reads.
+#[test]
+fn responses_to_writes_wait_for_their_turn_outside_of_memory() {
+    on_both_threads(|| {
+        limit_memory(LIMIT_BYTES);
+        let mut node = Node::new();
+        let client = node.connect(1 << 30);
+        for number in 0..70 {
+            node.call::<pb::PutResponse>(client, PUT, &put(&number.to_string(), &"v".repeat(60_000)))
+                .unwrap();
+        }
+        node.set_window_updates(client, false);
+        let mut streams = Vec::new();
+        for number in 0..70 {
+            let write = pb::PutRequest { prev_kv: true, ..put(&number.to_string(), "") };
+            streams.push(node.send(client, PUT, &write));
+            node.run_until_idle();
+        }
+        for _ in 0..70 {
+            node.write(client, |http2| http2.grant(0, 64 << 10));
+            node.run_until_idle();
+        }
+        assert_succeeded(&mut node, client, &streams);
     });
 }

@@ -244,7 +244,8 @@ impl Settings {
     /// the scheduler have the same proportions as in a real server.
     pub fn use_for_writers(&mut self, unit_time: Duration, request_bytes_max: usize, txn_ops_max: usize) {
         let divisor = 16;
-        self.use_for_fairness(service::Config::INPUT_UNITS / divisor, 4 << 20);
+        // Two floods make memory short, so that their connections wait for answers.
+        self.use_for_fairness(service::Config::INPUT_UNITS / divisor, 1280 << 10);
         (self.foreground_divisor, self.background_divisor) = (divisor, divisor);
         (self.unit_time, self.request_bytes_max, self.txn_ops_max) =
             (Some(unit_time), request_bytes_max, txn_ops_max);

@@ -489,6 +489,11 @@ impl Server {
             && let Some((_, id)) = calls.pop()
         {
             let id = CallId::from_u64(id);
+            // A call is otherwise counted only once its request is complete, but operators must see this failure.
+            if let Some(call) = live_call(&self.calls, id).filter(|call| call.phase == CallPhase::Receiving) {
+                self.stats.on_started(call.method);
+                self.stats.on_handled(call.method, status.code);
+            }
             // The status cannot overtake response data. gRPC clients report this reset as `RESOURCE_EXHAUSTED`.
             if self.is_sending_message(id) || !self.is_live(id) {
                 self.reset_http_request(id, Reason::EnhanceYourCalm);

@@ -432,8 +432,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Maximum memory that all threads together hold for client connections, in bytes. Above it, \
              calls of the client that holds the most fail with RESOURCE_EXHAUSTED. 0 stands for a third \
              of what the memory limit of the cgroup leaves beside the index, or without such a limit for an \
-             eighth of the host's memory, between 512 MiB and 2 GiB. Any other value below four \
-             times the size limit of a gRPC message is raised to that."),
+             eighth of the host's memory, between 512 MiB and 2 GiB. The limit is always at least four \
+             times the size limit of a gRPC message."),
         define("kontiki-history-cache-bytes", Uint, "16777216", Supported,
             "Size of the most recently written keys and values that the server keeps in its own memory, in \
              bytes. Older ones are read from the kernel's page cache, which the kernel can reclaim."),
