@@ -73,7 +73,7 @@ pub(super) struct Share {
 pub(super) enum Input {
     #[default]
     Open,
-    /// Its client has used up its share of the thread.
+    /// The client has used up its share of the thread.
     AwaitsTurn,
     /// It has been resumed, and has not used this turn yet.
     HasTurn(InputTurn),

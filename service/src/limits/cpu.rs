@@ -110,18 +110,21 @@ impl CpuShares {
         }
     }
 
-    /// Returns whether a call of `client` may take its step at once.
+    /// Returns whether a call of `client` may take its step at once. It never overtakes waiting work of that client.
     #[inline]
     pub(crate) fn admits_call(&self, client: ClientId) -> bool {
         seeded!(UnlimitedForwardedInput, return true);
-        self.units_for_new_work(client) > 0
+        let is_waiting = self.has_waiting() && self.waiting.contains(client);
+        !is_waiting && self.units_left(client) > 0
     }
 
     /// Returns a turn for input of `client` that has just arrived, or `None` if its connection must be paused.
+    ///
+    /// The input may use what the resumed connections have left of the share. Otherwise one pause would cause the next.
     #[inline]
     pub(crate) fn begin_input(&self, client: ClientId, may_be_renewal: bool) -> Option<InputTurn> {
         seeded!(UnlimitedInput, return Some(InputTurn::UNLIMITED));
-        let units = self.units_for_new_work(client) as i64;
+        let units = self.units_left(client) as i64;
         if units > 0 {
             return Some(InputTurn { units, client, payment: Payment::Afterwards });
         }
@@ -191,12 +194,6 @@ impl CpuShares {
         }
     }
 
-    /// New work never overtakes the waiting work of its own client.
-    #[inline]
-    fn units_for_new_work(&self, client: ClientId) -> u64 {
-        if self.has_waiting() && self.waiting.contains(client) { 0 } else { self.units_left(client) }
-    }
-
     #[inline]
     fn units_left(&self, client: ClientId) -> u64 {
         let debt = if self.waiting.has_debts() { self.waiting.debt(client) } else { 0 };
@@ -263,6 +260,16 @@ mod tests {
         assert_eq!((turn.units, cpu.admits_call(BUSY)), (70, false));
         cpu.end_input(turn, 20);
         assert_eq!(cpu.begin_input(BUSY, false).map(|turn| turn.units), Some(50));
+    }
+
+    #[test]
+    fn new_input_uses_the_rest_of_a_turn_while_other_connections_wait_for_the_next_iteration() {
+        let mut cpu = CpuShares::new(100);
+        (0..2).for_each(|_| cpu.pause(BUSY, call(0).conn, u64::MAX));
+        let turn = resumed_turn(&mut cpu);
+        assert_eq!(cpu.pop(), None);
+        cpu.end_input(turn, 20);
+        assert_eq!(cpu.begin_input(BUSY, false).map(|turn| turn.units), Some(80));
     }
 
     #[test]
