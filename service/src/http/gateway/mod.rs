@@ -124,9 +124,9 @@ pub enum GatewayResponse<H: Host> {
 impl<H: Host> GatewayResponse<H> {
     /// Returns the outcome of a call that has failed with `status`, which `describe` turns into a response.
     fn failed(status: &Status, describe: fn(&Status) -> Response) -> GatewayResponse<H> {
-        use ApiError::{Repairing, Starting, Stuck, Switching, TimeoutStuck};
+        use ApiError::{Repairing, Starting, Stopped, Stuck, Switching, TimeoutStuck};
         match RpcError::parse(&status.message) {
-            Some(Stuck | TimeoutStuck | Switching | Repairing | Starting) => {
+            Some(Stuck | TimeoutStuck | Switching | Repairing | Starting | Stopped) => {
                 GatewayResponse::Withheld(describe(status))
             }
             _ => GatewayResponse::Complete(describe(status)),

@@ -7,8 +7,9 @@ use prost::Message;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions, Value};
 
 use super::json::{Method, pool};
-use super::path_of;
 use super::paths::PATHS;
+use super::{ApiError, GatewayResponse, RpcError, call_error_response, path_of};
+use crate::http::serve::tests::NoGateway;
 use crate::rpc::kv::hot::TXN_DEPTH_MAX;
 
 #[test]
@@ -157,4 +158,13 @@ proptest::proptest! {
 fn names_are_made_valid_for_json() {
     let text = Method::find("auth/role/list").unwrap().response_to_json(b"\x12\x04caf\xe9", 0);
     assert_eq!(text, "{\"roles\":[\"caf\u{fffd}\"]}");
+}
+
+#[test]
+fn stopping_member_closes_the_connection_instead_of_answering_as_etcd_does() {
+    for (error, is_withheld) in [(ApiError::Stopped, true), (ApiError::NoLeader, false)] {
+        let response: GatewayResponse<NoGateway> =
+            GatewayResponse::failed(&RpcError::from(error).into(), call_error_response);
+        assert_eq!(matches!(response, GatewayResponse::Withheld(_)), is_withheld, "{error}");
+    }
 }
