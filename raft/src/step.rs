@@ -109,6 +109,13 @@ impl Raft {
             Payload::Vote { transfer: false, .. } if self.has_active_leader() => return false,
             // The election is over. The request may have waited for a member whose term belongs to a diverged log.
             Payload::PreVoteReply { granted: false, .. } if self.has_active_leader() => return false,
+            // This member lacks a committed entry, so no term would let it win. If the sender has diverged, its term
+            // would only make this member depose the leader of the majority.
+            Payload::PreVoteReply { granted: false, commit_term, .. }
+                if commit_term > self.log.last_term() =>
+            {
+                return false;
+            }
             Payload::PreVote { last_index, last_term } if self.has_active_leader() => {
                 self.hold_pre_vote(
                     message.from,

@@ -55,3 +55,9 @@ fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
         (0..20).flat_map(|seed| old_copies::run(seed, &mut Trace::default()).unwrap()).collect();
     assert!(fates.contains(&Fate::CaughtUp) && fates.contains(&Fate::Stopped), "{fates:?}");
 }
+
+/// In this seed, one late member of five rejects the pre-vote of the other with a term that the majority never had.
+#[test]
+fn late_members_do_not_pass_on_a_diverged_term() {
+    old_copies::run(20_828_000_222, &mut Trace::default()).unwrap();
+}
