@@ -10,6 +10,7 @@
 //! `disconnector` notices a blocked loop and closes its connections. `docs/internals/threading.md` describes the
 //! design.
 
+mod allocator;
 mod batch_queue;
 mod disconnector;
 mod event_loop;

@@ -16,6 +16,7 @@ use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{Fatal, InstallProgress, Replica};
 use storage::sched::Wakeup;
 
+use super::allocator::MmapThreshold;
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
 use super::forward::FrontendQueues;
 use super::frontend_handles::FrontendHandles;
@@ -279,6 +280,7 @@ impl ReplicaThread {
         let watched =
             self.event_loop.disconnector.watch_current_thread(connections.client_sockets.clone(), true);
         let (mut replica_due, mut iterations_before) = (Instant::now(), 0);
+        let mut mmap_threshold = MmapThreshold::default();
         loop {
             // Each tick can cause one iteration itself, which does not count as activity.
             let iterations = connections.flush_count();
@@ -298,6 +300,7 @@ impl ReplicaThread {
             connections.handle_timeouts(now);
             self.event_loop.report_usage(now);
             self.disk_io.update_checkpoint_urgency();
+            mmap_threshold.update(&context.state.borrow().dispatcher.config().client_memory);
             if context.state.borrow().dispatcher.config().client_memory.is_exceeded() {
                 // The thread that has the largest client must act, and it may be asleep.
                 self.frontends.wake_all();

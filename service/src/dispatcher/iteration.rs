@@ -30,7 +30,7 @@ use engine::types::Revision;
 use net::h2::abuse;
 use storage::sched::{Scheduler, Task, Wakeup};
 
-use super::Dispatcher;
+use super::{Dispatcher, write_capacity};
 use crate::calls::reads::Reads;
 use crate::calls::table::{CallState, ReplyKind, Wait};
 use crate::connections::Transport;
@@ -49,7 +49,7 @@ impl Dispatcher {
     /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.handle_local_input(now, replica)?;
-        let (capacity, timeout) = (replica.config().write_capacity(), replica.config().request_timeout);
+        let (capacity, timeout) = (write_capacity(replica), replica.config().request_timeout);
         let used_units_max = self.step_units + QUEUED_WRITES_UNITS_MAX;
         while self.step_units < used_units_max
             && let Some((call_key, has_expired)) = self.writes.pop(now, capacity, timeout)
@@ -96,7 +96,7 @@ impl Dispatcher {
     /// cache misses and so give the replica new work.
     pub fn finish_replica_iteration(&mut self, replica: &mut Replica) -> Wakeup {
         let wakeup = self.finish_iteration(replica.scheduler()).min(replica.next_wakeup());
-        wakeup.or_now(self.writes.is_ready(replica.config().write_capacity()))
+        wakeup.or_now(self.writes.is_ready(write_capacity(replica)))
     }
 
     /// Begins an iteration on the replica thread while `replica` is closed and must not be advanced.

@@ -45,7 +45,7 @@ use crate::error::RpcError;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
 use crate::limits::cpu::CpuShares;
-use crate::limits::writes::WriteQueue;
+use crate::limits::writes::{self, WriteQueue};
 use crate::route::Method;
 use crate::rpc::concurrency::cancel::CancelToken;
 use crate::stats::{Counters, Stats, Usage};
@@ -424,4 +424,12 @@ impl Dispatcher {
         }
         self.open.end(call.call_key, &status);
     }
+}
+
+/// Returns the number and the bytes of the writes that this member may have in flight now.
+#[inline]
+fn write_capacity(replica: &Replica) -> (usize, usize) {
+    let (config, raft) = (replica.config(), replica.raft());
+    let pending_bytes = if raft.is_leader() { raft.pending_bytes() } else { 0 };
+    writes::capacity_beside(config.write_capacity(), pending_bytes, config.raft.uncommitted_bytes_max)
 }

@@ -28,7 +28,7 @@ use storage::sched::BYTES_PER_UNIT;
 
 use super::admit::{needs_catch_up, rejection};
 use super::step::{Outcome, Step, is_checked_reconfiguration};
-use super::{ConcurrencyCall, Dispatcher};
+use super::{ConcurrencyCall, Dispatcher, write_capacity};
 use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
 use crate::calls::streams::StreamStep;
@@ -511,7 +511,7 @@ impl Dispatcher {
             return Some(error.into());
         }
         let client = caller.client(step.source.client);
-        if !self.writes.admits(replica.config().write_capacity())
+        if !self.writes.admits(write_capacity(replica))
             && stage != Stage::Proposing
             && *caller != Caller::Member
         {

@@ -23,7 +23,7 @@ const FIT_FACTOR: usize = 2 * CONVERSION_FACTOR;
 /// A response that is being assembled or converted.
 #[derive(Debug)]
 struct Building {
-    /// The length of the message in bytes, until the call is charged for its conversion.
+    /// The length of the message in bytes.
     len: usize,
     since: Instant,
 }
@@ -56,6 +56,8 @@ impl LargeResponses {
         self.sending.remove(&(client, key));
         match stage {
             Some(LargeResponse::Building(len)) => {
+                // A message that the caller has taken may still wait for a thread to convert it.
+                let len = len.max(earlier.len);
                 self.building.insert(key, Building { len, ..earlier });
                 self.building_bytes += len;
             }
@@ -149,6 +151,7 @@ mod tests {
             "one response is built without free memory"
         );
         responses.record(now, READER, first, Some(LargeResponse::Building(100)), now);
+        responses.record(now, READER, first, Some(LargeResponse::Building(0)), now);
         assert!(!responses.start(now, READER, second, 100, free(899)));
         assert!(!responses.start(now, OTHER, third, 100, free(899)));
         assert!(responses.start(now, READER, small, 99, free(899)));
