@@ -61,7 +61,8 @@ fn leader_with_a_full_disk_transfers_leadership_without_raising_an_alarm() {
         }
         world.select_node(leader);
         world.fill_disk(0);
-        for _ in 0..5 {
+        // Almost nothing is written in the rounds during which a client's NOSPACE alarm is active.
+        for _ in 0..20 {
             world.allow_calls(600);
             world.wait(Duration::from_secs(10)).unwrap();
             if world.leader() == Some(leader) && world.leader_replica().space().is_disk_full() {
