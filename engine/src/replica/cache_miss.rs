@@ -16,6 +16,7 @@ use super::event::EventQueue;
 use super::{Caller, Event, Fatal, Work, WritableStore};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::cold::LoadRequest;
+use crate::mvcc::history::purpose::ReadPurpose;
 
 /// The state of the data behind a cache miss after its load has been requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +63,16 @@ impl CacheLoader {
         store: &mut WritableStore,
         miss: &CacheMiss,
     ) -> Result<LoadState, Fatal> {
+        self.request_load_for(ReadPurpose::of(miss), store, miss)
+    }
+
+    /// Requests data like [`CacheLoader::request_load`], and counts a read of the history for `purpose`.
+    pub(super) fn request_load_for(
+        &mut self,
+        purpose: ReadPurpose,
+        store: &mut WritableStore,
+        miss: &CacheMiss,
+    ) -> Result<LoadState, Fatal> {
         match miss {
             CacheMiss::Corrupt(description) => Err(Fatal::Corrupt(description.clone())),
             CacheMiss::Page(page) => match self.pages.request(store.pages(), *page) {
@@ -76,7 +87,9 @@ impl CacheLoader {
             | CacheMiss::Listed(..)
             | CacheMiss::Table(_)
             | CacheMiss::Run(_)
-            | CacheMiss::Chunk(_) => Ok(LoadState::LoadingHistory(store.history_mut().fetch(miss))),
+            | CacheMiss::Chunk(_) => {
+                Ok(LoadState::LoadingHistory(store.history_mut().fetch_for(purpose, miss)))
+            }
         }
     }
 

@@ -362,6 +362,7 @@ impl Replica {
             recovering_followers: self.peers.recovering_follower_count(),
             catch_up: self.wal_reader.stats(raft, log.wal()),
             scrub: self.integrity.scrub_status(store),
+            read_bytes: store.history().read_bytes(),
         }
     }
 

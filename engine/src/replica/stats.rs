@@ -2,6 +2,7 @@
 
 use super::ScrubStatus;
 use super::catch_up::CatchUpStats;
+use crate::mvcc::history::purpose::ReadBytes;
 
 /// The statistics of a replica at one moment. The counters start at zero whenever the replica is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,4 +27,6 @@ pub struct ReplicaStats {
     pub catch_up: CatchUpStats,
     /// The progress of the scrub.
     pub scrub: ScrubStatus,
+    /// The bytes that cache misses have read from the history, by purpose.
+    pub read_bytes: ReadBytes,
 }

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use engine::membership::attributes::Founding;
+use engine::mvcc::history::purpose::ReadBytes;
 use engine::replica::view::StartupPhase;
 use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause, TransferProgress};
 use engine::request::AlarmKind;
@@ -75,6 +76,8 @@ pub(crate) struct ReplicaStatus {
     /// The storage quota, or `None` if there is none.
     pub quota_bytes: Option<i64>,
     pub scrub: ScrubStatus,
+    /// The bytes that cache misses have read from the history, by purpose.
+    pub read_bytes: ReadBytes,
     /// `Defragment` calls that are waiting for space to be reclaimed.
     pub defragments_in_flight: usize,
     /// Memory that all threads hold for client connections, in bytes.
@@ -149,6 +152,7 @@ impl ReplicaStatus {
             db_size_in_use_bytes: store.db_size_in_use(),
             quota_bytes: Some(dispatcher.config().quota_bytes).filter(|quota| *quota > 0),
             scrub: stats.scrub,
+            read_bytes: stats.read_bytes,
             defragments_in_flight: dispatcher.stats().pending_defragments,
             client_memory_bytes: dispatcher.config().client_memory.used_bytes(),
             client_memory_limit_bytes: dispatcher.config().client_memory.limit_bytes(),

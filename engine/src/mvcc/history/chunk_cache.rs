@@ -15,7 +15,8 @@
 //!   chunks whose pages the kernel has reclaimed, because reading them would block an event loop. While there
 //!   are no writes, it also unmaps chunks that have not been read since its last pass.
 //! - A cache miss maps its chunk, in one disk read, if several records of that chunk are wanted. A chunk that has
-//!   been read before never displaces another one, so a history that is larger than memory does not thrash.
+//!   been read before never displaces another one. If the history does not fit in memory, only sequential readers
+//!   cause mappings, because they read whole chunks in any case.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -141,6 +142,11 @@ impl History {
         }
     }
 
+    /// Returns whether the page cache can hold the whole history beside the index and the process's own memory.
+    pub(super) fn fits_in_memory(&self) -> bool {
+        self.size() <= self.config.memory_bytes / 2
+    }
+
     /// Counts a cache miss on record `seq`. Returns the first sequence number of its chunk if the reader should wait
     /// for a mapping of that chunk, and `None` if it should load only the record.
     ///
@@ -149,8 +155,8 @@ impl History {
     /// a few gets or the list of a small prefix read only their records.
     pub(super) fn chunk_to_map(&mut self, seq: Seq, range_keys: u64) -> Option<Seq> {
         self.records.cold_len(seq)?;
-        let (chunk_count, fits_in_memory) =
-            (self.records.finished.len() as u64, self.size() <= self.config.memory_bytes / 2);
+        let chunk_count = self.records.finished.len() as u64;
+        let fits_in_memory = self.fits_in_memory();
         let cost = self.mapping_cost(&self.records.finished.find_by_seq(seq)?.info);
         let slot = self.records.finished.find_by_seq_mut(seq)?;
         let first = slot.info.first_seq;

@@ -4,6 +4,7 @@
 //! memory, and then the record itself. The caller is told when both have completed. If several records of a chunk
 //! are wanted, the whole chunk is mapped instead; see [`chunk_cache`](super::chunk_cache).
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use storage::disk::Caching;
 
 use crate::mvcc::history::chunk::RecordTable;
 use crate::mvcc::history::directory::ChunkInfo;
+use crate::mvcc::history::purpose::ReadPurpose;
 use crate::types::Seq;
 
 /// Maximum total size of the cached records, in bytes. Only [`REQUESTED_RECORDS_MIN`] can cause it to be
@@ -82,11 +84,19 @@ pub struct StartedLoad {
     pub location: ChunkLocation,
 }
 
+/// How and why the data of a queued or in-flight load is read.
+#[derive(Debug)]
+struct PendingLoad {
+    caching: Caching,
+    /// `None` if no reader has asked for the load, as when a chunk is mapped after its write.
+    purpose: Option<ReadPurpose>,
+}
+
 /// Queued and in-flight loads, and a bounded cache of the records and chunks that were loaded.
 #[derive(Debug, Default)]
 pub struct ColdRecords {
     /// All requests that are queued or in flight, to filter out duplicates.
-    pending: BTreeMap<LoadRequest, Caching>,
+    pending: BTreeMap<LoadRequest, PendingLoad>,
     queue: VecDeque<LoadRequest>,
     /// The queued loads that bypass the page cache. A list requests many of them ahead of time, so they wait for
     /// all others.
@@ -135,10 +145,10 @@ impl ColdRecords {
         let pending = self.pending.entry(request).or_insert_with(|| {
             let queue = if caching == Caching::Direct { &mut self.list_queue } else { &mut self.queue };
             queue.push_back(request);
-            caching
+            PendingLoad { caching, purpose: None }
         });
         if caching == Caching::Direct {
-            *pending = caching;
+            pending.caching = caching;
         }
     }
 
@@ -146,7 +156,8 @@ impl ColdRecords {
     /// set, it goes ahead of the mappings that lists have requested.
     pub fn enqueue_mapping(&mut self, first: Seq, is_urgent: bool) {
         let request = LoadRequest::Mapping(first);
-        if self.pending.insert(request, Caching::Buffered).is_none() {
+        if let Entry::Vacant(entry) = self.pending.entry(request) {
+            entry.insert(PendingLoad { caching: Caching::Buffered, purpose: None });
             self.mapping_queue.push_back(request);
         }
         if is_urgent && let Some(position) = self.mapping_queue.iter().position(|queued| *queued == request) {
@@ -157,7 +168,19 @@ impl ColdRecords {
 
     /// Returns how the data of a pending `request` is to be read.
     pub fn caching(&self, request: LoadRequest) -> Caching {
-        self.pending.get(&request).copied().unwrap_or_default()
+        self.pending.get(&request).map(|load| load.caching).unwrap_or_default()
+    }
+
+    /// Gives a pending `request` its purpose, unless it has one already.
+    pub fn set_purpose(&mut self, request: LoadRequest, purpose: ReadPurpose) {
+        if let Some(load) = self.pending.get_mut(&request) {
+            load.purpose.get_or_insert(purpose);
+        }
+    }
+
+    /// Returns the purpose of a pending `request`, if a reader has asked for it.
+    pub fn purpose(&self, request: LoadRequest) -> Option<ReadPurpose> {
+        self.pending.get(&request)?.purpose
     }
 
     /// Returns whether `request` is queued or in flight.

@@ -16,7 +16,7 @@
 //!
 //! # Reading
 //!
-//! A read never blocks on the disk. If the record is only on disk ("cold"), the read returns a [`CacheMiss`].
+//! A read never blocks on the disk. If the record is only on disk ("cold"), the read returns a cache miss.
 //! The caller passes that to [`History::fetch`] and retries when the load has completed. [`History`] performs
 //! no I/O after it is opened: it returns operations from [`History::poll_disk`] and receives their results in
 //! [`History::on_completed`].
@@ -29,7 +29,7 @@
 //!   be deleted.
 //! - [`Records`] looks up single records, `batch` looks up many, and [`run`] reads them sequentially.
 //! - [`chunk_cache`], [`cold`] and `buffer_pool` manage the memory for chunks and records.
-//! - [`prefetch`] overlaps the loads of a reader.
+//! - `fetch` decides what a cache miss loads, [`purpose`] says why, and [`prefetch`] overlaps the loads of a reader.
 //! - [`delta`] keeps the copies on frontend threads up to date.
 //! - [`import`] builds a new history from a snapshot.
 //! - `rewrite` provides the operations that [reclaim](crate::mvcc::reclaim) needs.
@@ -44,10 +44,12 @@ pub mod chunk_cache;
 pub mod cold;
 pub mod delta;
 pub mod directory;
+mod fetch;
 pub mod flush;
 pub mod import;
 pub mod jump;
 pub mod prefetch;
+pub mod purpose;
 pub mod record;
 mod records;
 mod rewrite;
@@ -62,10 +64,9 @@ use bytes::Bytes;
 use storage::deletion::{self, Evidence};
 use storage::disk::lenient::LenientDisk;
 use storage::disk::{
-    self, BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token,
+    self, BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token,
 };
 
-use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
 use buffer_pool::BufferPool;
 use chunk::{ActiveChunk, ChunkError, RecordTable};
@@ -76,6 +77,7 @@ use directory::{ChunkInfo, FinishedChunk};
 use flush::{FlushProgress, WriteQueue};
 use import::HistoryImporter;
 use jump::JumpTable;
+use purpose::ReadBytes;
 use record::{Change, CorruptRecord, NewRecord, Record};
 use rewrite::{LoadedChunk, Rewrites};
 use segments::SegmentTable;
@@ -174,6 +176,7 @@ pub struct History {
     loaded: Option<LoadedChunk>,
     /// Load requests that turned out to need no disk read. [`History::take_skipped_loads`] drains them.
     skipped_loads: Vec<LoadRequest>,
+    read_bytes: ReadBytes,
     /// Changes to pass to frontend threads. `None` until [`History::enable_deltas`] is called.
     delta_tracker: Option<delta::DeltaTracker>,
 }
@@ -199,6 +202,7 @@ impl History {
             rewrites: Rewrites::default(),
             loaded: None,
             skipped_loads: Vec::new(),
+            read_bytes: ReadBytes::default(),
             delta_tracker: None,
         }
     }
@@ -514,61 +518,6 @@ impl History {
         !self.write_queue.has_barrier()
     }
 
-    /// Queues a load of the data that a read missed.
-    ///
-    /// [`History::poll_disk`] produces the disk read. When the read should be retried, the returned request
-    /// is reported by [`History::on_completed`] or [`History::take_skipped_loads`].
-    ///
-    /// # Panics
-    ///
-    /// Panics if `miss` is [`CacheMiss::Page`] or [`CacheMiss::Corrupt`], which the history cannot resolve.
-    pub fn fetch(&mut self, miss: &CacheMiss) -> LoadRequest {
-        let request = match *miss {
-            CacheMiss::Record(seq) => return self.fetch_record(seq, None),
-            CacheMiss::Listed(seq, range_keys) => return self.fetch_record(seq, Some(range_keys)),
-            CacheMiss::Table(first) => LoadRequest::Table(first),
-            CacheMiss::Run(first) => {
-                self.read_ahead_after(first);
-                // One reader misses a chunk once, but watchers that resume together come back to it many times.
-                if let Some(first) = self.chunk_to_map(first, 0) {
-                    self.records.cold.enqueue_mapping(first, true);
-                    return LoadRequest::Mapping(first);
-                }
-                LoadRequest::Run(first)
-            }
-            CacheMiss::Chunk(first) => LoadRequest::Chunk(first),
-            CacheMiss::Page(_) | CacheMiss::Corrupt(_) => unreachable!("the history cannot load {miss:?}"),
-        };
-        self.records.cold.enqueue(request);
-        request
-    }
-
-    /// Queues the load of record `seq`, or the mapping of its chunk. Only a list has `range_keys`.
-    fn fetch_record(&mut self, seq: Seq, range_keys: Option<u64>) -> LoadRequest {
-        if let Some(first) = self.chunk_to_map(seq, range_keys.unwrap_or(0)) {
-            self.records.cold.enqueue_mapping(first, range_keys.is_none());
-            return LoadRequest::Mapping(first);
-        }
-        let caching = if range_keys.is_some() { self.caching_for_list(seq) } else { Caching::Buffered };
-        self.records.cold.enqueue_with(LoadRequest::Record(seq), caching);
-        LoadRequest::Record(seq)
-    }
-
-    /// Decides how a list reads the cold record `seq`.
-    ///
-    /// If the page cache can hold only a small part of the history, a list would fill it with pages that are
-    /// evicted before their next use, and would displace those that gets and watches need. PostgreSQL keeps
-    /// large scans out of its buffer cache for the same reason. A small record is still read with its page,
-    /// whose other records the list often needs next.
-    fn caching_for_list(&self, seq: Seq) -> Caching {
-        let is_large = self.records.cold_len(seq).is_some_and(|len| len > BLOCK_SIZE / 2);
-        if is_large && self.size() / 2 > self.config.memory_bytes {
-            Caching::Direct
-        } else {
-            Caching::Buffered
-        }
-    }
-
     /// Returns the next disk operation to perform, if any. Writes, syncs and deletions come before reads.
     pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
         self.delete_unused_segments();
@@ -588,6 +537,7 @@ impl History {
             }
             let id = self.write_queue.take_id();
             self.records.cold.started(id, load);
+            self.count_read(request, &op);
             return Some((Token { owner: Owner::History, id }, op));
         }
         None

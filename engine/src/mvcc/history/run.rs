@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::chunk::{ChunkError, RecordTable, parse_header};
 use super::cold::LoadRequest;
 use super::directory::{ChunkInfo, FinishedChunk};
+use super::purpose::ReadPurpose;
 use super::record::Record;
 use super::records::Records;
 use super::{History, HistoryError, corrupt_record_message, parse_table};
@@ -87,11 +88,13 @@ impl Records {
 
 impl History {
     /// Requests the cold chunks among the `READ_AHEAD_CHUNKS` that follow the chunk that starts at `first`.
-    pub(super) fn read_ahead_after(&mut self, first: Seq) {
+    pub(super) fn read_ahead_after(&mut self, first: Seq, purpose: ReadPurpose) {
         let slots = self.records.finished.from_seq(first).iter().skip(1).take(READ_AHEAD_CHUNKS);
         for slot in slots {
             if self.records.is_cold(slot) {
-                self.records.cold.enqueue(LoadRequest::Run(slot.info.first_seq));
+                let request = LoadRequest::Run(slot.info.first_seq);
+                self.records.cold.enqueue(request);
+                self.records.cold.set_purpose(request, purpose);
             }
         }
     }

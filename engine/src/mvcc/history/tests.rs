@@ -3,7 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use storage::disk::Caching;
+
+use super::purpose::ReadPurpose;
 use super::*;
+use crate::mvcc::CacheMiss;
 use crate::types::LeaseId;
 
 /// An in-memory disk that completes every operation immediately.
@@ -430,7 +434,70 @@ fn chunk_is_mapped_once_if_several_of_its_records_are_wanted() {
     assert_eq!(count_list_reads(ALL_MAPPED, scattered(), 4000, false)[0], chunks);
     // Beyond the budget, a chunk is mapped only to bring it into the page cache, and only if it can stay there.
     assert_eq!(count_list_reads(SMALL, scattered(), 4000, true)[0], chunks);
-    assert_eq!(count_list_reads(Config { memory_bytes: 1 << 20, ..SMALL }, scattered(), 4000, true)[0], 2);
+    assert_eq!(count_list_reads(Config { memory_bytes: 1 << 20, ..SMALL }, scattered(), 4000, true)[0], 0);
+}
+
+/// The budget for mappings has room in every round here, as it has when the kernel keeps reclaiming mapped pages.
+#[test]
+fn gets_and_lists_read_only_their_records_however_long_a_large_history_is_read() {
+    let misses: [fn(Seq) -> CacheMiss; 3] =
+        [CacheMiss::Record, |seq| CacheMiss::Listed(seq, 2), |seq| CacheMiss::Listed(seq, 4000)];
+    for (memory_bytes, miss) in
+        [200 << 10, 2 << 20].into_iter().flat_map(|bytes| misses.map(|miss| (bytes, miss)))
+    {
+        let (mut history, mut files) =
+            (History::new(Config { memory_bytes, ..ALL_MAPPED }), Files::default());
+        write_versions(&mut history, 2_000, 600);
+        drive(&mut history, &mut files);
+        let firsts: Vec<Seq> = history.records().chunks().map(|info| info.first_seq).collect();
+        let mut wanted_bytes = 0;
+        for round in 0..20 {
+            (0..100).for_each(|_| history.sweep(true));
+            for seq in firsts.iter().map(|first| Seq(first.0 + round)) {
+                history.fetch(&miss(seq));
+                drive(&mut history, &mut files);
+                wanted_bytes += history.records().record(seq).unwrap().unwrap().padded_len() as u64;
+                assert_eq!(
+                    history.read_bytes().get(ReadPurpose::of(&miss(seq))),
+                    wanted_bytes,
+                    "round {round}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn bytes_of_a_load_are_counted_once_for_the_first_reader() {
+    let (mut files, rows, mark) = checkpointed();
+    let chunk = u64::from(rows[0].region);
+    let run = (1 + run::READ_AHEAD_CHUNKS as u64) * chunk;
+    for (miss, purpose, bytes) in [
+        (CacheMiss::Table(Seq(1)), ReadPurpose::Get, RecordTable::tail_len(rows[0].records) as u64),
+        (CacheMiss::Listed(Seq(1), 4000), ReadPurpose::List, chunk),
+        (CacheMiss::Run(Seq(1)), ReadPurpose::Scan, run),
+        (CacheMiss::Chunk(Seq(1)), ReadPurpose::Reclaim, chunk),
+    ] {
+        assert_eq!(ReadPurpose::of(&miss), purpose);
+        for [first, second] in [[purpose, ReadPurpose::Hash], [ReadPurpose::Hash, purpose]] {
+            let mut history = History::open(ALL_MAPPED, rows.clone(), mark, Vec::new(), &mut files).unwrap();
+            history.fetch_for(first, &miss);
+            history.fetch_for(second, &miss);
+            drive(&mut history, &mut files);
+            let mut expected = ReadBytes::default();
+            expected.add(first, bytes as usize);
+            assert_eq!(history.read_bytes(), expected, "{miss:?}");
+        }
+    }
+}
+
+#[test]
+fn mapping_of_a_written_chunk_is_not_counted_as_a_read() {
+    let mut history = History::new(ALL_MAPPED);
+    write_versions(&mut history, 500, 600);
+    drive(&mut history, &mut Files::default());
+    assert_ne!(cached_and_mapped(history.records()).1, 0);
+    assert_eq!(history.read_bytes(), ReadBytes::default());
 }
 
 /// The kernel can drop a mapped page and read it from a damaged disk at any time.

@@ -9,6 +9,7 @@ use std::time::Instant;
 use storage::sched::Task;
 
 use crate::mvcc::hash::{CompactionHashes, KvHash};
+use crate::mvcc::history::purpose::ReadPurpose;
 use crate::replica::shared::SharedState;
 use crate::replica::stagger::Stagger;
 use crate::replica::{Caller, Config, Event, Fatal, WritableStore};
@@ -106,7 +107,7 @@ impl CompactionHasher {
         let outcome =
             scheduler.run(Task::CompactionHash, |budget| self.hashes.advance(&store.view(), budget));
         if let Err(miss) = outcome {
-            self.blocked = loader.request_load(store, &miss)?.is_loading();
+            self.blocked = loader.request_load_for(ReadPurpose::Hash, store, &miss)?.is_loading();
         }
         if self.hashed_revision(store) != hashed_before {
             let completed = self.waiters.extract_if(.., |(revision, _)| !self.hashes.is_pending(revision.0));

@@ -23,6 +23,7 @@ use storage::sched::{Scheduler, Task};
 use super::compaction_hash::CompactionHasher;
 use crate::error::ApiError;
 use crate::mvcc::hash::{HashTask, KvHash};
+use crate::mvcc::history::purpose::ReadPurpose;
 use crate::mvcc::range::Progress;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::message::{HashBody, HashOf, Outbox};
@@ -187,7 +188,9 @@ impl CorruptionChecker {
                     outbox.send_hash(member, request_id, HashBody::Response(hash));
                 }
             }
-            Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
+            Err(miss) => {
+                self.blocked = loader.request_load_for(ReadPurpose::Hash, store, &miss)?.is_loading()
+            }
         }
         Ok(())
     }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use storage::sched::{Scheduler, Task, TokenBucket, Wakeup};
 
+use crate::mvcc::history::purpose::ReadPurpose;
 use crate::mvcc::reclaim::{ReclaimBudget, ReclaimMode};
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::view::ViewPublisher;
@@ -253,7 +254,9 @@ impl ReclaimTask {
         scheduler.charge(Task::Reclaim, (granted.steps - remaining.steps).max(1));
         match outcome {
             Ok(has_more) => self.unfinished = has_more,
-            Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
+            Err(miss) => {
+                self.blocked = loader.request_load_for(ReadPurpose::Reclaim, store, &miss)?.is_loading()
+            }
         }
         if store.reclaim_state().stats().rewritten_bytes > rewritten_before {
             // Until the next write, read views would otherwise keep requesting chunks that no longer exist.

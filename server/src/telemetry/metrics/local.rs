@@ -215,6 +215,7 @@ impl ThreadMetrics {
         let _guard = self.shared.lock();
         self.set_alarms(&status.alarms);
         self.shared.set_replica_status(status);
+        self.shared.set_read_bytes(status);
         self.shared.set_conditions(&status.members, &status.conditions);
         self.peers.set_members(status.member_id, status.members.iter().map(|member| member.id));
         self.peers.set_transfers(&status.snapshot_transfers);

@@ -20,6 +20,8 @@ pub(super) struct ProcessStats {
     pub received_bytes: Option<f64>,
     /// Bytes sent by the whole network namespace.
     pub sent_bytes: Option<f64>,
+    /// Bytes read from disks, as opposed to the page cache.
+    pub disk_read_bytes: Option<f64>,
 }
 
 /// The units of `/proc/self/stat`.
@@ -44,6 +46,7 @@ impl ProcessStats {
             virtual_bytes_max: soft_limit(&limits, "Max address space"),
             received_bytes: ip_counter(&netstat, "InOctets"),
             sent_bytes: ip_counter(&netstat, "OutOctets"),
+            disk_read_bytes: disk_read_bytes(&read("/proc/self/io")),
             ..parse_stat(&read("/proc/self/stat"), &read("/proc/stat"), units)
         }
     }
@@ -93,6 +96,11 @@ fn ip_counter(netstat: &str, name: &str) -> Option<f64> {
     lines.next()?.split(' ').nth(column)?.parse().ok()
 }
 
+/// Returns the bytes that were read from disks according to `/proc/self/io`.
+fn disk_read_bytes(io: &str) -> Option<f64> {
+    io.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,6 +131,12 @@ mod tests {
         assert_eq!(soft_limit(limits, "Max open files"), Some(20000.0));
         assert_eq!(soft_limit(limits, "Max address space"), Some(u64::MAX as f64));
         assert_eq!(soft_limit("", "Max open files"), None);
+    }
+
+    #[test]
+    fn disk_reads_leave_out_the_page_cache() {
+        assert_eq!(disk_read_bytes("rchar: 9000\nread_bytes: 4096\nwrite_bytes: 512\n"), Some(4096.0));
+        assert_eq!(disk_read_bytes(""), None);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use engine::mvcc::history::purpose::ReadPurpose;
 use engine::replica::{Condition, StuckCause};
 use engine::types::{Member, MemberId};
 use net::usage::UsageReport;
@@ -384,6 +385,11 @@ metrics! {
             "Number of bytes that checkpoints, new files and deletions have written or freed.";
         io_limiter_wait: Counter, "kontiki_io_limiter_wait_seconds_total",
             "Time for which checkpoints, new files and deletions have paused for WAL writes, in seconds.";
+        store_read_bytes: IntCounterVec(labels: &["purpose"]), "kontiki_store_read_bytes_total",
+            "Number of bytes that cache misses in the history and the scrub have read, from the disk or from the \
+             page cache. The purpose is get, list, scan, hash, reclaim or scrub.";
+        disk_read_bytes: OptionalCounter, "kontiki_disk_read_bytes_total",
+            "Number of bytes that the kernel has read from disks for this process, including its read-ahead.";
     }
     "Audit log" {
         audit_dropped_lines: IntCounter, "kontiki_audit_dropped_lines_total",
@@ -561,6 +567,15 @@ impl Metrics {
         set_total(&self.leases_expired, status.leases_expired);
     }
 
+    /// Sets the series of `kontiki_store_read_bytes_total`.
+    pub(super) fn set_read_bytes(&self, status: &ReplicaStatus) {
+        let set = |purpose, bytes| set_total(&self.store_read_bytes.with_label_values(&[purpose]), bytes);
+        for purpose in ReadPurpose::ALL {
+            set(purpose.name(), status.read_bytes.get(purpose));
+        }
+        set("scrub", status.scrub.verified_bytes);
+    }
+
     /// Replaces the series of `kontiki_member_stuck` with those of the `members` whose condition is known. The
     /// caller must hold the lock.
     pub(super) fn set_conditions(&self, members: &[Member], conditions: &[(MemberId, Condition)]) {
@@ -621,6 +636,7 @@ impl Metrics {
         self.os_fd_limit.set_or_omit(stats.open_fds_max);
         self.network_received_bytes.set_or_omit(stats.received_bytes);
         self.network_sent_bytes.set_or_omit(stats.sent_bytes);
+        self.disk_read_bytes.set_or_omit(stats.disk_read_bytes);
     }
 
     /// Excludes other flushes and scrapes until the guard is dropped.
