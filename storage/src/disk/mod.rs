@@ -58,6 +58,7 @@ pub mod pcg;
 pub mod record;
 mod removal;
 pub mod thread;
+pub mod write_behind;
 mod writeback;
 mod zeroes;
 

@@ -42,11 +42,12 @@ const LAYERS: [Layer; 15] = [
 
 /// The modules that perform I/O on behalf of the state machines. [`BOUNDARIES`] does not apply to them, so keep
 /// this list short.
-const IO_MODULES: [&str; 11] = [
+const IO_MODULES: [&str; 12] = [
     "storage/src/disk/file.rs",
     "storage/src/disk/limiter.rs",
     "storage/src/disk/nowait.rs",
     "storage/src/disk/thread.rs",
+    "storage/src/disk/write_behind.rs",
     "storage/src/disk/zeroes.rs",
     "server/src/runtime/listen.rs",
     "server/src/runtime/dial.rs",
