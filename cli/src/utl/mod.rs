@@ -2,6 +2,7 @@
 //! follows etcd's `etcdutl`.
 
 mod export;
+mod hash_check;
 mod import;
 mod member;
 pub(crate) mod restore;

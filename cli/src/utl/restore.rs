@@ -3,6 +3,7 @@
 //! The flags are those of `etcdutl`. The ones that describe the new member are also server flags, so they
 //! are passed to the server's parser and get the same defaults and checks as on a first start.
 
+use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -18,9 +19,11 @@ use server::datadir::{DataDir, DataDirError, Identity, member_dir};
 use storage::deletion::{self, Evidence};
 use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
+use storage::disk::write_behind::WriteBehindDisk;
 use storage::wal;
 
-use crate::output::note;
+use super::hash_check::HashCheck;
+use crate::output::{Progress, note};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -146,15 +149,27 @@ impl NewMember {
         name: &Path,
         skip_hash_check: bool,
     ) -> Result<String, RestoreError> {
-        let NewMember { config, identity, bump_revision } = self;
         let len = file.metadata().map_err(|error| RestoreError::ReadFile(name.to_owned(), error))?.len();
-        let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
-        let database = Database::open(&read_at, len, skip_hash_check)?;
-        let plan = RestorePlan::new(&database, bump_revision)?;
-        for warning in plan.warnings() {
-            note(format_args!("warning: {warning}"));
-        }
+        let mut hash = if skip_hash_check { HashCheck::SKIPPED } else { HashCheck::start(file, len)? };
+        let snapshot = SnapshotFile { file, len, pass: RefCell::new(None) };
+        let report = self.create(&snapshot, name, &mut hash);
+        // A wrong hash explains any other failure, so it is the error to report.
+        snapshot.wait_for(&mut hash)?;
+        report
+    }
 
+    /// Does the work of [`NewMember::restore`]. The directory becomes usable only after `hash` has succeeded.
+    fn create(
+        self,
+        snapshot: &SnapshotFile<'_>,
+        name: &Path,
+        hash: &mut HashCheck,
+    ) -> Result<String, RestoreError> {
+        let NewMember { config, identity, bump_revision } = self;
+        let read_at = |buffer: &mut [u8], offset: u64| snapshot.read_at(buffer, offset);
+        let database = Database::open(&read_at, snapshot.len, true)?;
+        let plan =
+            snapshot.with_progress("Checking the snapshot", || RestorePlan::new(&database, bump_revision))?;
         let target = RestoreTarget {
             identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
             initial_members: identity.initial_members.clone(),
@@ -164,12 +179,17 @@ impl NewMember {
         check_destination_is_unused(&config)?;
         let (state, store_bytes) = remove_on_failure(&config, || {
             let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
-            let mut disk = FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?;
+            let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?)?;
             let nonce = u64::from_le_bytes(server::lifecycle::random());
-            let restored = restore::restore(&plan, &target, &mut disk, nonce)?;
+            let restored = snapshot
+                .with_progress("Writing the store", || restore::restore(&plan, &target, &mut disk, nonce))?;
+            snapshot.wait_for(hash)?;
             dir.end_restoring()?;
             Ok(restored)
         })?;
+        for warning in plan.warnings() {
+            note(format_args!("warning: {warning}"));
+        }
         // This command does not know the quota, but one that held the snapshot's database holds any smaller store.
         if store_bytes >> 20 > database.size_bytes() >> 20 {
             let advice = format!("give every member a --quota-backend-bytes of {} or more", 2 * store_bytes);
@@ -183,6 +203,37 @@ impl NewMember {
             target.identity.member,
             target.identity.cluster,
         ))
+    }
+}
+
+/// A snapshot file that shows how much of it has been read.
+struct SnapshotFile<'a> {
+    file: &'a File,
+    len: u64,
+    /// The display of the current pass over the file, and the number of bytes that the pass has read.
+    pass: RefCell<Option<(Progress, u64)>>,
+}
+
+impl SnapshotFile<'_> {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        if let Some((progress, read_bytes)) = &mut *self.pass.borrow_mut() {
+            *read_bytes += buffer.len() as u64;
+            progress.update(self.len.min(*read_bytes), self.len);
+        }
+        self.file.read_exact_at(buffer, offset)
+    }
+
+    /// Runs `pass`, and shows its reads as the progress of the step `label`.
+    fn with_progress<T>(&self, label: &str, pass: impl FnOnce() -> T) -> T {
+        self.pass.replace(Some((Progress::new(label), 0)));
+        let result = pass();
+        self.pass.replace(None);
+        result
+    }
+
+    fn wait_for(&self, hash: &mut HashCheck) -> Result<(), read::Error> {
+        let mut progress = Progress::new("Verifying the hash");
+        hash.wait(|hashed_bytes| progress.update(hashed_bytes, self.len))
     }
 }
 
@@ -268,6 +319,8 @@ fn check_destination_is_unused(config: &Config) -> Result<(), RestoreError> {
 #[cfg(test)]
 mod tests {
     use clap::error::ErrorKind;
+    use engine::snapshot::bbolt::layout::put_meta;
+    use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 
     use super::*;
     use crate::tests::parse_line;
@@ -355,5 +408,34 @@ mod tests {
         fs::create_dir_all(parent.path().join("data/member")).unwrap();
         let expected = format!("data-dir \"{dir}/data\" not empty or could not be read. {advice}");
         assert_eq!(restore("--name=m1"), expected);
+    }
+
+    /// Returns the database of an empty store, without a hash.
+    fn empty_database() -> Vec<u8> {
+        let mut pages = PageOutput::new(Vec::new());
+        let keys = TreeWriter::new().finish(&mut pages);
+        let mut buckets = TreeWriter::new();
+        buckets.push_bucket(&mut pages, "key", keys);
+        let root = buckets.finish(&mut pages);
+        let mut file = Vec::new();
+        (0..2).for_each(|id| put_meta(&mut file, id, root, root + 1, 1));
+        [file, pages.out].concat()
+    }
+
+    #[test]
+    fn wrong_or_missing_hash_is_the_reported_error_and_leaves_no_directory() {
+        let parent = tempfile::tempdir().unwrap();
+        let [file, data, wal] = ["a.db", "data", "wal"].map(|name| parent.path().join(name));
+        let args = format!("{} --data-dir={} --wal-dir={}", file.display(), data.display(), wal.display());
+        for database in [vec![7; 8192], empty_database()] {
+            for (hash_len, expected) in [(0, "snapshot missing hash"), (32, "expected sha256 [0 0 ")] {
+                fs::write(&file, [database.clone(), vec![0; hash_len]].concat()).unwrap();
+                let error = restore_error(&args);
+                assert!(error.starts_with(expected), "{error}");
+                assert!(!data.exists() && !wal.exists());
+            }
+        }
+        // The hash is the only fault of the last file.
+        run(&parse(&format!("{args} --skip-hash-check")).unwrap()).unwrap();
     }
 }

@@ -67,10 +67,21 @@ impl Salvage {
         let target = either(&mut target, source);
         store.history.end();
         store.flush(target)?;
+        let mut index = store.index.build_index().map_err(contradiction)?;
         for (table, key, value) in &self.rows {
-            store.index.put_row(*table, key, value);
+            index.put_row(*table, key, value);
         }
-        store.index.finish(target, store.history.chunks(), self.state, self.log.boundary, &self.members)
+        index.finish(target, store.history.chunks(), self.state, self.log.boundary, &self.members)
+    }
+}
+
+/// Converts an error of the store builder, whose own messages refer to a Raft snapshot.
+fn contradiction(error: Error) -> Error {
+    match error {
+        Error::Corrupt(reason) => {
+            Error::Store(format!("the salvaged records contradict each other: {reason}"))
+        }
+        error => error,
     }
 }
 
@@ -109,7 +120,7 @@ impl NewStore {
     fn add(&mut self, record: &Record<'_>) -> Result<(), Error> {
         let inconsistent =
             || Error::Store(format!("record {} contradicts the other salvaged records", record.seq()));
-        self.index.add(Hint::from_record(record).ok_or_else(inconsistent)?).map_err(|_| inconsistent())?;
+        self.index.add(Hint::from_record(record).ok_or_else(inconsistent)?).map_err(contradiction)?;
         assert!(self.history.add(record), "the history rejected record {}, which is indexed", record.seq());
         Ok(())
     }

@@ -19,12 +19,12 @@ const FREE_BYTES: usize = CAPACITY / 10;
 #[derive(Default)]
 pub struct Builder {
     /// The entries of the leaf that is being filled, and the separator that precedes that leaf.
-    leaf: Items,
+    leaf: OpenPage,
     separator: Separator,
     /// The key of the last entry that was added.
     last: Vec<u8>,
     /// The inner page that is being filled on each level, from the lowest level up.
-    inners: Vec<Items>,
+    inners: Vec<OpenPage>,
     live: u64,
     entries: u64,
 }
@@ -49,7 +49,7 @@ impl Builder {
         let chain = chained.then(|| overflow::store(pages, value).encode());
         let payload = Payload { bytes: chain.as_ref().map_or(value, |chain| chain), live, chained };
         let new = NewKey { stem: stem(key), tail: tail(key).map(|tail| overflow::store(pages, tail)) };
-        if let Some(full) = append(&mut self.leaf, LEAF, new, payload) {
+        if let Some(full) = self.leaf.append(LEAF, new, payload) {
             let separator = &key[..common_prefix_len(&self.last, key) + 1];
             let tail = tail(separator).map(|tail| overflow::store(pages, tail));
             let next = Separator { stem: stem(separator).to_vec(), tail };
@@ -68,12 +68,12 @@ impl Builder {
         if self.entries == 0 {
             return Root::EMPTY;
         }
-        let leaf = write(pages, &self.leaf, self.leaf.count(), LEAF);
+        let leaf = write(pages, &self.leaf.items, self.leaf.items.count(), LEAF);
         let separator = std::mem::take(&mut self.separator);
         self.add_child(pages, 0, separator, leaf);
         let mut level = 0;
         loop {
-            let inner = std::mem::take(&mut self.inners[level]);
+            let inner = std::mem::take(&mut self.inners[level]).items;
             let top = level + 1 == self.inners.len();
             if let (true, 1, Some(child)) = (top, inner.count(), inner.child(0)) {
                 let height = level as u32 + 1;
@@ -96,11 +96,11 @@ impl Builder {
     ) {
         for level in level.. {
             if level == self.inners.len() {
-                self.inners.push(Items::default());
+                self.inners.push(OpenPage::default());
             }
             let key = NewKey { stem: &separator.stem, tail: separator.tail };
             let bytes = child.encode();
-            match append(&mut self.inners[level], INNER, key, Payload::of_child(&bytes)) {
+            match self.inners[level].append(INNER, key, Payload::of_child(&bytes)) {
                 None => return,
                 Some(full) => {
                     child = write(pages, &full, full.count() - 1, INNER);
@@ -111,18 +111,43 @@ impl Builder {
     }
 }
 
-/// Adds an entry to a page that is being filled.
-///
-/// If the entry makes the page too full, `items` is restarted with only that entry, and the old items are
-/// returned. They still end with the new entry, which the caller must leave out when it writes them.
-fn append(items: &mut Items, kind: u8, key: NewKey<'_>, payload: Payload<'_>) -> Option<Items> {
-    items.insert(items.count(), key, payload);
-    if items.count() == 1 || items.fits(kind, FREE_BYTES) {
-        return None;
+/// A page that is being filled.
+#[derive(Default)]
+struct OpenPage {
+    items: Items,
+    /// The length of the common prefix of the keys, and the space that the entries need with that prefix.
+    prefix_len: usize,
+    used_bytes: usize,
+}
+
+impl OpenPage {
+    /// Adds an entry.
+    ///
+    /// If the entry makes the page too full, the page is restarted with only that entry, and the old items are
+    /// returned. They still end with the new entry, which the caller must leave out when it writes them.
+    fn append(&mut self, kind: u8, key: NewKey<'_>, payload: Payload<'_>) -> Option<Items> {
+        self.push(kind, key, payload);
+        if self.items.count() == 1 || self.used_bytes + FREE_BYTES <= CAPACITY {
+            return None;
+        }
+        let next = OpenPage { items: Items::with_capacity_of(&self.items), ..OpenPage::default() };
+        let full = std::mem::replace(self, next);
+        self.push(kind, key, payload);
+        Some(full.items)
     }
-    let full = std::mem::take(items);
-    items.insert(0, key, payload);
-    Some(full)
+
+    fn push(&mut self, kind: u8, key: NewKey<'_>, payload: Payload<'_>) {
+        let position = self.items.count();
+        self.items.insert(position, key, payload);
+        let prefix_len = self.items.prefix(0..position + 1, kind).len();
+        if prefix_len == self.prefix_len {
+            self.used_bytes += self.items.size(position, prefix_len);
+        } else {
+            // The prefix affects the size of every entry.
+            self.prefix_len = prefix_len;
+            self.used_bytes = self.items.used(0..position + 1, kind);
+        }
+    }
 }
 
 fn write<W: WritePages>(pages: &mut W, items: &Items, count: usize, kind: u8) -> Child {

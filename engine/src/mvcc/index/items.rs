@@ -36,6 +36,14 @@ struct Item {
 }
 
 impl Items {
+    /// Creates an empty list with memory for as many entries as `other` has.
+    pub(super) fn with_capacity_of(other: &Items) -> Items {
+        Items {
+            bytes: Vec::with_capacity(other.bytes.capacity()),
+            list: Vec::with_capacity(other.list.capacity()),
+        }
+    }
+
     /// Copies the entries of `node`.
     pub(super) fn of(node: &Node<'_>) -> Result<Items, Error> {
         let mut items = Items::default();
@@ -114,12 +122,12 @@ impl Items {
     }
 
     /// Returns the bytes of page capacity that the entries in `range` need in a page of this kind.
-    fn used(&self, range: Range<usize>, kind: u8) -> usize {
+    pub(super) fn used(&self, range: Range<usize>, kind: u8) -> usize {
         let prefix_len = self.prefix(range.clone(), kind).len();
         prefix_len + range.map(|i| self.size(i, prefix_len)).sum::<usize>()
     }
 
-    fn size(&self, i: usize, prefix_len: usize) -> usize {
+    pub(super) fn size(&self, i: usize, prefix_len: usize) -> usize {
         let Item { stem, tail, payload, .. } = &self.list[i];
         node::size(stem.len(), prefix_len, tail.is_some(), payload.len())
     }
@@ -131,7 +139,7 @@ impl Items {
 
     /// Returns the common prefix of the keys in `range`. The first separator of an inner page is not stored,
     /// so it is ignored.
-    fn prefix(&self, range: Range<usize>, kind: u8) -> &[u8] {
+    pub(super) fn prefix(&self, range: Range<usize>, kind: u8) -> &[u8] {
         let first = range.start + usize::from(kind == INNER);
         if first >= range.end {
             return &[];

@@ -201,8 +201,10 @@ pub(super) fn head(suffix: &[u8]) -> [u8; HEAD] {
 }
 
 /// Returns the length of the common prefix of `a` and `b`.
-pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+    let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
+    let start = 8 * words.take_while(|(a, b)| a == b).count();
+    start + a[start..].iter().zip(&b[start..]).take_while(|(a, b)| a == b).count()
 }
 
 /// Returns the format of an intact leaf or inner page, if this version cannot read it.

@@ -4,8 +4,9 @@
 //! traversal is limited in depth and to the number of pages in the file.
 
 use std::io;
+use std::ops::Range;
 
-use sha2::{Digest, Sha256};
+use aws_lc_rs::digest;
 use storage::disk::DiskError;
 use storage::field::{u16_at, u32_at, u64_at};
 
@@ -24,8 +25,12 @@ const DEPTH_MAX: u32 = 64;
 /// requests of this size.
 const ROW_LEN_MAX: usize = CHAIN_MAX - 64;
 
-/// The size in bytes of each read while the file is hashed.
-const HASH_READ_BYTES: usize = 1 << 20;
+/// The size in bytes of a read of several pages. It is small enough for the data to stay in the CPU's cache.
+const READ_BYTES: u64 = 256 << 10;
+
+/// The largest distance between the IDs of two pages that are read together. The pages in between are usually the
+/// overflow pages of the first.
+const PAGE_DISTANCE_MAX: u64 = 8;
 
 /// An error reading a snapshot file. The messages for a missing or wrong hash are etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -83,6 +88,15 @@ struct Item<'a> {
 /// A callback that receives the elements of a tree in key order.
 type Visitor<'a, E> = &'a mut dyn FnMut(Item<'_>) -> Result<(), E>;
 
+/// The state of a traversal of one tree.
+struct Traversal {
+    /// The number of pages that may still be visited.
+    pages_left: u64,
+    /// The IDs of the pages at the start of `buffer`.
+    buffered: Range<u64>,
+    buffer: Vec<u8>,
+}
+
 impl<'a> Database<'a> {
     /// Opens a file of `len` bytes. Verifies its SHA-256 digest first, unless `skip_hash_check` is set.
     ///
@@ -91,7 +105,10 @@ impl<'a> Database<'a> {
     /// Returns an [`Error`] if reading fails, the digest is missing or wrong, the file is truncated, or its
     /// meta pages or root bucket are corrupt.
     pub fn open(read: ReadAt<'a>, len: u64, skip_hash_check: bool) -> Result<Database<'a>, Error> {
-        let len = check_hash(read, len, skip_hash_check)?;
+        if !skip_hash_check {
+            check_hash(read, len)?;
+        }
+        let len = hashed_len(len).unwrap_or(len);
         let meta = newest_meta(read, len)?;
         if meta.pages.checked_mul(meta.page_bytes).is_none_or(|needed| needed > len) {
             return Err(Error::Corrupt("the file is truncated".into()));
@@ -165,62 +182,88 @@ impl<'a> Database<'a> {
     }
 
     fn walk<E: From<Error>>(&self, root: u64, visit: Visitor<'_, E>) -> Result<(), E> {
-        let mut pages_left = self.meta.pages;
-        self.descend(root, 0, &mut pages_left, visit)
+        let mut traversal = Traversal { pages_left: self.meta.pages, buffered: 0..0, buffer: Vec::new() };
+        self.descend(root, &[], 0, &mut traversal, visit)
     }
 
-    /// Visits the subtree at page `id`. `pages_left` is the number of pages that the traversal may still
-    /// read.
+    /// Visits the subtree at page `id`. `siblings` are the pages that follow it in its parent.
     fn descend<E: From<Error>>(
         &self,
         id: u64,
+        siblings: &[u64],
         depth: u32,
-        pages_left: &mut u64,
+        traversal: &mut Traversal,
         visit: Visitor<'_, E>,
     ) -> Result<(), E> {
         let corrupt = || Error::Corrupt(format!("page {id} is malformed"));
-        let page = self.page(id)?.ok_or_else(corrupt)?;
-        let pages_read = page.len() as u64 / self.meta.page_bytes;
-        *pages_left = pages_left.checked_sub(pages_read).filter(|_| depth < DEPTH_MAX).ok_or_else(corrupt)?;
-        let kind = u16_at(&page, 8);
+        let page = self.page(id, siblings, traversal)?.filter(|_| depth < DEPTH_MAX).ok_or_else(corrupt)?;
+        let kind = u16_at(page, 8);
         if kind == PageKind::Leaf as u16 {
-            return items(&page).try_for_each(|item| visit(item.ok_or_else(corrupt)?));
+            return items(page).try_for_each(|item| visit(item.ok_or_else(corrupt)?));
         }
         if kind != PageKind::Branch as u16 {
             return Err(corrupt().into());
         }
-        for n in 0..usize::from(u16_at(&page, 10)) {
-            let element =
-                page.get(HEADER_LEN + n * ELEMENT_LEN..).and_then(|rest| rest.first_chunk::<ELEMENT_LEN>());
-            let child = u64_at(element.ok_or_else(corrupt)?, 8);
-            self.descend(child, depth + 1, pages_left, visit)?;
+        let (elements, _) = page[HEADER_LEN..].as_chunks::<ELEMENT_LEN>();
+        let elements = elements.get(..usize::from(u16_at(page, 10))).ok_or_else(corrupt)?;
+        let children: Vec<u64> = elements.iter().map(|element| u64_at(element, 8)).collect();
+        for (position, &child) in children.iter().enumerate() {
+            self.descend(child, &children[position + 1..], depth + 1, traversal, visit)?;
         }
         Ok(())
     }
 
-    /// Reads a page and its overflow pages. Returns `None` if `id` or the page header is invalid.
-    fn page(&self, id: u64) -> Result<Option<Vec<u8>>, Error> {
+    /// Returns a page and its overflow pages. Returns `None` if `id` or the page header is invalid, or if the traversal
+    /// has visited too many pages.
+    fn page<'t>(
+        &self,
+        id: u64,
+        siblings: &[u64],
+        traversal: &'t mut Traversal,
+    ) -> Result<Option<&'t [u8]>, Error> {
+        if !(FIRST_PAGE..self.meta.pages).contains(&id) {
+            return Ok(None);
+        }
+        let first = self.load(id..id + 1, siblings, traversal)?;
+        let count = 1 + u64::from(u32_at(first, 12));
+        if u64_at(first, 0) != id || count > self.meta.pages - id || count > traversal.pages_left {
+            return Ok(None);
+        }
+        traversal.pages_left -= count;
+        self.load(id..id + count, siblings, traversal).map(Some)
+    }
+
+    /// Returns the pages `ids`. If they have to be read, the read includes the `siblings` that closely follow them.
+    fn load<'t>(
+        &self,
+        ids: Range<u64>,
+        siblings: &[u64],
+        traversal: &'t mut Traversal,
+    ) -> Result<&'t [u8], Error> {
         let Meta { page_bytes, pages, .. } = self.meta;
-        if !(FIRST_PAGE..pages).contains(&id) {
-            return Ok(None);
+        let Traversal { buffered, buffer, .. } = traversal;
+        if ids.start < buffered.start || ids.end > buffered.end {
+            let limit = pages.min(ids.start + READ_BYTES / page_bytes);
+            let mut end = ids.end;
+            for &sibling in siblings {
+                if !(end..limit.min(end + PAGE_DISTANCE_MAX)).contains(&sibling) {
+                    break;
+                }
+                end = sibling + 1;
+            }
+            let len = ((end - ids.start) * page_bytes) as usize;
+            buffer.resize(len.max(buffer.len()), 0);
+            read(self.read, &mut buffer[..len], ids.start * page_bytes)?;
+            *buffered = ids.start..end;
         }
-        let page = read(self.read, id * page_bytes, page_bytes)?;
-        let overflow = u64::from(u32_at(&page, 12));
-        if u64_at(&page, 0) != id || overflow >= pages - id {
-            return Ok(None);
-        }
-        if overflow == 0 {
-            return Ok(Some(page));
-        }
-        read(self.read, id * page_bytes, (1 + overflow) * page_bytes).map(Some)
+        let offset = |id: u64| ((id - buffered.start) * page_bytes) as usize;
+        Ok(&buffer[offset(ids.start)..offset(ids.end)])
     }
 }
 
-/// Reads `len` bytes at `offset`. The caller must have checked that they are within the file.
-fn read(read: ReadAt<'_>, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
-    let mut bytes = vec![0; len as usize];
-    read(&mut bytes, offset).map_err(|error| Error::Disk(DiskError::new("read the snapshot", &error)))?;
-    Ok(bytes)
+/// Fills `buffer` with the bytes at `offset`. The caller must have checked that they are within the file.
+fn read(read: ReadAt<'_>, buffer: &mut [u8], offset: u64) -> Result<(), Error> {
+    read(buffer, offset).map_err(|error| Error::Disk(DiskError::new("read the snapshot", &error)))
 }
 
 /// Iterates over the elements of a leaf. Yields `None` for an element that is out of bounds or too large.
@@ -237,24 +280,35 @@ fn items(page: &[u8]) -> impl Iterator<Item = Option<Item<'_>>> {
     })
 }
 
-/// Verifies the trailing digest unless `skip` is set, and returns the length of the file without it.
+/// Returns the number of bytes before the digest in a file of `len` bytes.
 ///
-/// The pages always add up to a multiple of 512 bytes, so the length shows whether a digest is present.
-fn check_hash(read_at: ReadAt<'_>, len: u64, skip: bool) -> Result<u64, Error> {
-    if len % 512 != DIGEST_LEN as u64 {
-        return if skip { Ok(len) } else { Err(Error::MissingHash) };
+/// # Errors
+///
+/// Returns [`Error::MissingHash`] if the file has no digest. The pages always add up to a multiple of 512 bytes, so the
+/// length shows that.
+pub fn hashed_len(len: u64) -> Result<u64, Error> {
+    if len % 512 == DIGEST_LEN as u64 { Ok(len - DIGEST_LEN as u64) } else { Err(Error::MissingHash) }
+}
+
+/// Verifies the SHA-256 digest at the end of a file of `len` bytes, which it reads from front to back.
+///
+/// # Errors
+///
+/// Returns an [`Error`] if reading fails, or if the digest is missing or wrong.
+pub fn check_hash(read_at: ReadAt<'_>, len: u64) -> Result<(), Error> {
+    let end = hashed_len(len)?;
+    // On a CPU without SHA instructions, AWS-LC is about twice as fast as the crate `sha2`.
+    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut buffer = vec![0; READ_BYTES as usize];
+    for at in (0..end).step_by(buffer.len()) {
+        let piece = &mut buffer[..(end - at).min(READ_BYTES) as usize];
+        read(read_at, piece, at)?;
+        hash.update(piece);
     }
-    let end = len - DIGEST_LEN as u64;
-    if skip {
-        return Ok(end);
-    }
-    let mut hash = Sha256::new();
-    for at in (0..end).step_by(HASH_READ_BYTES) {
-        hash.update(read(read_at, at, (end - at).min(HASH_READ_BYTES as u64))?);
-    }
-    let found: [u8; DIGEST_LEN] = hash.finalize().into();
-    let expected = *read(read_at, end, DIGEST_LEN as u64)?.first_chunk().expect("a whole digest was read");
-    if found == expected { Ok(end) } else { Err(Error::HashMismatch { expected, found }) }
+    let found: [u8; DIGEST_LEN] = hash.finish().as_ref().try_into().expect("a SHA-256 digest has 32 bytes");
+    let mut expected = [0; DIGEST_LEN];
+    read(read_at, &mut expected, end)?;
+    if found == expected { Ok(()) } else { Err(Error::HashMismatch { expected, found }) }
 }
 
 /// Returns the newer of the two meta pages, or the intact one if the other is corrupt.
@@ -264,8 +318,9 @@ fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
         if at + Meta::LEN as u64 > len {
             return Ok(None);
         }
-        let bytes = read(read_at, at, Meta::LEN as u64)?;
-        Ok(Meta::parse(bytes.first_chunk().expect("a whole meta structure was read")))
+        let mut bytes = [0; Meta::LEN];
+        read(read_at, &mut bytes, at)?;
+        Ok(Meta::parse(&bytes))
     };
     let first = meta_at(0)?;
     let mut second = None;
@@ -281,6 +336,10 @@ fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use sha2::{Digest, Sha256};
+
     use super::*;
     use crate::snapshot::bbolt::layout::{PAGE_SIZE, bucket_value, put_header, put_meta, put_words};
     use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
@@ -299,9 +358,13 @@ mod tests {
 
     /// Builds a file with one bucket that has three levels and a row larger than a page.
     fn file() -> (Vec<u8>, BucketRows) {
-        let mut pages = PageOutput::new(Vec::new());
         let mut rows: BucketRows = (0..90u32).map(|n| (n.to_be_bytes().repeat(150), vec![7; 300])).collect();
         rows.insert(b"long".to_vec(), vec![8; 3 * PAGE_SIZE]);
+        (file_with(&rows), rows)
+    }
+
+    fn file_with(rows: &BucketRows) -> Vec<u8> {
+        let mut pages = PageOutput::new(Vec::new());
         let (mut tree, mut root) = (TreeWriter::new(), TreeWriter::new());
         rows.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
         let key = tree.finish(&mut pages);
@@ -311,7 +374,7 @@ mod tests {
         put_meta(&mut file, 0, root, root + 1, 2);
         put_meta(&mut file, 1, root, root + 1, 1);
         file.extend_from_slice(&pages.out);
-        (file, rows)
+        file
     }
 
     #[test]
@@ -371,6 +434,23 @@ mod tests {
         }
         for len in (0..file.len()).step_by(509) {
             assert!(open(&file[..len], true).is_err(), "truncated to {len} bytes");
+        }
+    }
+
+    #[test]
+    fn neighbouring_pages_are_read_together() {
+        for value_bytes in [1000, 3000, 9000] {
+            let rows: BucketRows =
+                (0..1000u32).map(|n| (n.to_be_bytes().to_vec(), vec![n as u8; value_bytes])).collect();
+            let file = file_with(&rows);
+            let reads = Cell::new(0);
+            let read = |buffer: &mut [u8], at: u64| {
+                assert!(buffer.len() as u64 <= READ_BYTES, "a read of {} bytes", buffer.len());
+                reads.set(reads.get() + 1);
+                io::Read::read_exact(&mut &file[at as usize..], buffer)
+            };
+            assert!(Database::open(&read, file.len() as u64, true).unwrap().rows("key") == Ok(rows));
+            assert!(reads.get() < file.len() / (16 * PAGE_SIZE), "{reads:?} reads of {} bytes", file.len());
         }
     }
 }

@@ -1,9 +1,13 @@
-//! Builds the index for an imported history, record by record, and commits it with a single checkpoint.
+//! Builds the index for an imported history, and commits it with a single checkpoint.
 //!
-//! Both Raft snapshot installation and snapshot file restore use this module. The member's previous state is
-//! not touched until that checkpoint is durable; its files are deleted afterwards.
+//! The installation of a Raft snapshot, the restore of a snapshot file, the import from etcd and salvage all use this
+//! module. Records arrive in revision order, in which each would need a search of the index. [`StoreBuilder`] therefore
+//! sorts them by key, and then fills the pages of a [`NewIndex`] from left to right.
+//!
+//! The member's previous state is not touched until the checkpoint is durable; its files are deleted afterwards.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 
 use storage::disk::{Disk, FileName};
 use storage::pager;
@@ -11,20 +15,25 @@ use storage::wal::EntryId;
 
 use super::hint::Hint;
 use super::install::Error;
+use super::sort::{BATCH_BYTES, Run, Sorter};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::lease::record as lease;
 use crate::mvcc::history::HistoryMark;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::index::{Index, Root};
+use crate::mvcc::index::{Index, bulk};
 use crate::mvcc::reclaim::{self, ReclaimCheckpoint};
 use crate::mvcc::store::{self, StoreState};
 use crate::types::{LeaseId, Revision, Seq};
 
-/// Builds a new index in memory.
+/// Collects the newest version of each key for a new index.
 pub struct StoreBuilder {
-    index: Index<pager::Writer>,
+    pages: pager::Writer,
+    /// The keys with their encoded entries.
+    keys: Sorter,
+    /// Whether any record has had a lease.
+    has_leases: bool,
     /// The reclaim watermark of the source. Records that are obsolete at this revision must be absent.
     watermark: Revision,
     /// The sequence number and revision of the last record added.
@@ -32,17 +41,13 @@ pub struct StoreBuilder {
 }
 
 impl StoreBuilder {
-    /// Starts an empty index in the pages of `writer`, which must not contain a tree yet.
+    /// Starts an empty index in `pages`, which must not contain a tree yet.
     ///
-    /// The records to be added must not include any that a compaction at `watermark` makes obsolete.
-    pub fn begin(writer: pager::Writer, watermark: Revision) -> StoreBuilder {
-        let mut builder = StoreBuilder {
-            index: Index::new(writer, Root::EMPTY),
-            watermark,
-            last: (Seq(0), Revision::INITIAL),
-        };
-        builder.put_row(Table::Misc, b"format", &[1]);
-        builder
+    /// The records to be added must not include any that a compaction at `watermark` makes obsolete. Omitting only
+    /// some of those could resurrect a deleted key.
+    pub fn begin(pages: pager::Writer, watermark: Revision) -> StoreBuilder {
+        let last = (Seq(0), Revision::INITIAL);
+        StoreBuilder { pages, keys: Sorter::new(BATCH_BYTES), has_leases: false, watermark, last }
     }
 
     /// Returns the sequence number and revision of the last record added.
@@ -50,11 +55,100 @@ impl StoreBuilder {
         self.last
     }
 
-    /// Returns the sequence number of the newest record of `key` added so far.
-    pub fn newest_seq(&self, key: &[u8]) -> Option<Seq> {
-        self.index.get(key).expect("all pages of a new index are in memory").map(|entry| entry.seq)
+    /// Adds the next record.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] if the record is out of order, or if it or an earlier record turns out to be
+    /// obsolete. The builder is unusable afterwards.
+    pub fn add(&mut self, Hint { key, entry }: Hint<'_>) -> Result<(), Error> {
+        let KeyEntry { seq, modified: main, tombstone, .. } = entry;
+        if seq <= self.last.0 || main < self.last.1 {
+            return Err(Error::Corrupt(format!(
+                "record {seq} at revision {main} is out of order after {:?}",
+                self.last
+            )));
+        }
+        if tombstone && main < self.watermark {
+            return Err(obsolete_record(&entry, self.watermark));
+        }
+        self.last = (seq, main);
+        self.has_leases |= entry.lease != LeaseId::NONE;
+        self.keys.push(key, &entry.encode(), |older, newer| supersede(older, newer, self.watermark))
     }
 
+    /// Ends the records, and builds the pages for the keys and their lease attachments.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Corrupt`] if a record turns out to be obsolete.
+    pub fn build_index(self) -> Result<NewIndex, Error> {
+        let StoreBuilder { mut pages, keys, has_leases, watermark, last } = self;
+        let keys = keys.finish(|older, newer| supersede(older, newer, watermark))?;
+        let mut tree = bulk::Builder::default();
+        if has_leases {
+            attachments(&keys).drain(|row, _| tree.push(&mut pages, &Table::LeaseKeys.key(row), &[], false));
+        }
+        keys.drain(|key, entry| tree.push(&mut pages, &Table::Keys.key(key), entry, decode(entry).is_live()));
+        let root = tree.finish(&mut pages);
+        let mut index = NewIndex { index: Index::new(pages, root), watermark, last };
+        index.put_row(Table::Misc, b"format", &[1]);
+        Ok(index)
+    }
+}
+
+/// Replaces the encoded entry `kept` with `next`, which is that of the key's next record.
+fn supersede(kept: &mut Vec<u8>, next: &[u8], watermark: Revision) -> Result<(), Error> {
+    let older = decode(kept);
+    let mut newer = decode(next);
+    // A tombstone exactly at the watermark is not obsolete, even if the same revision wrote the key again.
+    if newer.modified <= watermark && !older.tombstone {
+        return Err(obsolete_record(&older, watermark));
+    }
+    // A tombstone's hint lacks the create revision and version of the key that it deletes.
+    if newer.tombstone {
+        newer.created = older.created;
+        newer.version = older.version;
+    }
+    newer.encode()[..].clone_into(kept);
+    Ok(())
+}
+
+fn obsolete_record(KeyEntry { seq, modified, .. }: &KeyEntry, watermark: Revision) -> Error {
+    Error::Corrupt(format!(
+        "record {seq} at revision {modified} should have been reclaimed at revision {watermark}"
+    ))
+}
+
+fn decode(entry: &[u8]) -> KeyEntry {
+    KeyEntry::decode(entry).expect("the builder has encoded the entry")
+}
+
+/// Returns the rows that attach `keys` to their leases.
+fn attachments(keys: &Run) -> Run {
+    let combine =
+        |_: &mut Vec<u8>, _: &[u8]| -> Result<(), Infallible> { unreachable!("the keys are distinct") };
+    let mut rows = Sorter::new(BATCH_BYTES);
+    keys.for_each(|key, entry| {
+        let id = decode(entry).lease;
+        if id != LeaseId::NONE {
+            let Ok(()) = rows.push(&lease::attachment_row(id, key), &[], combine);
+        }
+    });
+    let Ok(rows) = rows.finish(combine);
+    rows
+}
+
+/// A new index in memory that has all its keys, and accepts the rows of the metadata tables.
+pub struct NewIndex {
+    index: Index<pager::Writer>,
+    /// The reclaim watermark of the source.
+    watermark: Revision,
+    /// The sequence number and revision of the last record.
+    last: (Seq, Revision),
+}
+
+impl NewIndex {
     /// Returns the size in bytes of the index so far. Its pages are all in memory, and none counts as live until it
     /// is finished.
     pub fn index_bytes(&self) -> u64 {
@@ -64,55 +158,6 @@ impl StoreBuilder {
     /// Adds a row to a metadata table.
     pub fn put_row(&mut self, table: Table, key: &[u8], value: &[u8]) {
         self.index.put_row(table, key, value).expect("all pages of a new index are in memory");
-    }
-
-    /// Adds the next record to the index and updates the key's lease attachment.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Corrupt`] if the record is out of order, or if it shows that an obsolete record was
-    /// sent.
-    pub fn add(&mut self, Hint { key, mut entry }: Hint<'_>) -> Result<(), Error> {
-        let KeyEntry { seq, modified: main, tombstone, .. } = entry;
-        if seq <= self.last.0 || main < self.last.1 {
-            return Err(Error::Corrupt(format!(
-                "record {seq} at revision {main} is out of order after {:?}",
-                self.last
-            )));
-        }
-        self.last = (seq, main);
-        let older = self.index.get(key).expect("all pages of a new index are in memory");
-        // The sender must omit all obsolete records, because omitting only some could resurrect a deleted
-        // key. A tombstone exactly at the watermark is not obsolete, even if the same revision wrote the key
-        // again.
-        let replaced = older.is_some_and(|older| !older.tombstone || older.modified < self.watermark);
-        if main <= self.watermark && (replaced || (tombstone && main < self.watermark)) {
-            return Err(Error::Corrupt(format!(
-                "record {seq} at revision {main} should have been reclaimed at revision {}",
-                self.watermark
-            )));
-        }
-        self.attach(key, older.map_or(LeaseId::NONE, |older| older.lease), entry.lease);
-        // A tombstone's hint lacks the create revision and version of the key that it deletes.
-        if let Some(deleted) = older.filter(|_| tombstone) {
-            (entry.created, entry.version) = (deleted.created, deleted.version);
-        }
-        self.index.put(key, &entry).expect("all pages of a new index are in memory");
-        Ok(())
-    }
-
-    /// Moves `key` from the key list of lease `from` to that of lease `to`.
-    fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
-        if from == to {
-            return;
-        }
-        if from != LeaseId::NONE {
-            let row = lease::attachment_row(from, key);
-            self.index.remove_row(Table::LeaseKeys, &row).expect("all pages of a new index are in memory");
-        }
-        if to != LeaseId::NONE {
-            self.put_row(Table::LeaseKeys, &lease::attachment_row(to, key), &[]);
-        }
     }
 
     /// Writes the index as one checkpoint, which replaces the previous state.
@@ -208,7 +253,7 @@ mod tests {
             }
         }
         assert_eq!(sent, 2, "expected the tombstone and the put that follows it");
-        let entry = builder.index.get(b"k").unwrap().unwrap();
+        let entry = builder.build_index().unwrap().index.get(b"k").unwrap().unwrap();
         assert_eq!((entry.seq, entry.modified, entry.version), (last_seq_at_watermark, watermark, 1));
     }
 
@@ -221,10 +266,66 @@ mod tests {
         let builder = StoreBuilder::begin(writer, watermark);
         let state = StoreState { revision: Revision(9), compacted: Revision(9) };
         builder
+            .build_index()
+            .unwrap()
             .finish(&mut disk, &[], state, EntryId { index: 1, term: 1 }, &IndexedConfState::default())
             .unwrap();
         let found =
             CheckpointMeta::from_index(&pager::open(&mut disk, None, limits).unwrap()).unwrap().unwrap();
         assert_eq!((found.state, found.mark.last_main), (state, 9));
+    }
+
+    /// Builds an index from records that each consist of a key, a revision and a lease. A tombstone has no lease.
+    fn build(
+        records: &[(&str, i64, Option<i64>)],
+        watermark: i64,
+        batch_bytes: usize,
+    ) -> Result<NewIndex, Error> {
+        let limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
+        let writer = pager::open(&mut MemDisk::new(), None, limits).unwrap().writer;
+        let mut builder = StoreBuilder::begin(writer, Revision(watermark));
+        builder.keys = Sorter::new(batch_bytes);
+        for (seq, &(key, main, lease)) in (1..).zip(records) {
+            let entry = KeyEntry {
+                seq: Seq(seq),
+                modified: Revision(main),
+                created: Revision(lease.map_or(0, |_| main)),
+                version: lease.map_or(0, |_| 1),
+                wire_len: 9,
+                lease: LeaseId(lease.unwrap_or(0)),
+                tombstone: lease.is_none(),
+            };
+            builder.add(Hint { key: key.as_bytes(), entry })?;
+        }
+        builder.build_index()
+    }
+
+    #[test]
+    fn obsolete_record_is_rejected_within_a_batch_and_across_batches() {
+        for batch_bytes in [0, BATCH_BYTES] {
+            for last in [("a", 4, Some(0)), ("a", 5, Some(0)), ("a", 5, None), ("c", 4, None)] {
+                let records = [("a", 2, Some(0)), ("b", 3, Some(0)), last];
+                assert!(matches!(build(&records, 5, batch_bytes), Err(Error::Corrupt(_))), "{last:?}");
+                assert!(build(&records, 3, batch_bytes).is_ok(), "{last:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_newest_version_of_a_key_is_indexed_and_attached() {
+        let older = [("d", 2, Some(7)), ("c", 3, Some(7)), ("b", 4, Some(0)), ("a", 5, Some(7))];
+        let newer = [("a", 6, Some(-1)), ("b", 7, Some(8)), ("c", 8, None), ("d", 9, Some(0))];
+        for batch_bytes in [0, BATCH_BYTES] {
+            let index = build(&[older, newer].concat(), 0, batch_bytes).unwrap().index;
+            index.view().check().unwrap();
+            assert_eq!(index.root().live, 3);
+            let deleted = index.get(b"c").unwrap().unwrap();
+            assert_eq!((deleted.tombstone, deleted.created, deleted.version), (true, Revision(3), 1));
+            let mut rows = index.view().rows(Table::LeaseKeys, b"");
+            for (id, key) in [(8, b"b"), (-1, b"a")] {
+                assert_eq!(rows.next().unwrap().unwrap().0, lease::attachment_row(LeaseId(id), key));
+            }
+            assert_eq!(rows.next(), Ok(None));
+        }
     }
 }

@@ -180,10 +180,11 @@ fn build_store(
             header.state
         )));
     }
+    let mut index = builder.build_index()?;
     for (table, key, value) in &header.rows {
-        builder.put_row(*table, key, value);
+        index.put_row(*table, key, value);
     }
-    builder.finish(disk, &history_chunks, header.state, header.applied, &header.members)
+    index.finish(disk, &history_chunks, header.state, header.applied, &header.members)
 }
 
 fn add_hints(builder: &mut StoreBuilder, mut hints: &[u8]) -> Result<(), Error> {

@@ -29,6 +29,7 @@ pub mod build;
 pub mod chunk;
 pub mod hint;
 pub mod install;
+mod sort;
 pub mod spool;
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
 use storage::deletion::{self, Evidence};
 use storage::disk::file::FileDisk;
+use storage::disk::write_behind::WriteBehindDisk;
 use storage::disk::{Disk, DiskError, FileName};
 use storage::wal::recover::Voters;
 use storage::wal::{self as kontiki_wal, HardState};
@@ -256,7 +257,7 @@ fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -
     make_dir(wal)?;
     make_dir(&member.join(HISTORY))?;
     stamp::renew(member, wal)?;
-    let mut disk = FileDisk::with_wal_dir(member, wal)?;
+    let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(member, wal)?)?;
     let members = IndexedConfState { conf_state: source.conf_state.clone(), index: source.applied.index };
     let founding = source.founding(plan)?;
     let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };

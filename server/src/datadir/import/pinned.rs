@@ -16,7 +16,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use engine::snapshot::bbolt::layout::{ELEMENT_LEN, HEADER_LEN, Meta, PageKind};
+use engine::snapshot::bbolt::layout::{ELEMENT_LEN, HEADER_LEN, Meta, PAGE_SIZE, PageKind};
 use engine::snapshot::bbolt::read::{self, Database, ReadAt};
 use storage::field::{u16_at, u32_at, u64_at};
 
@@ -56,12 +56,14 @@ impl PinnedPages {
         Ok(None)
     }
 
-    /// Fills `buffer` with the bytes at `offset`, from a copy if there is one and otherwise from `file`.
+    /// Fills `buffer` with the bytes at `offset`, from the copies where there are some and otherwise from `file`.
     pub(super) fn read_at(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let Some(copy) = self.0.get(&offset).and_then(|copy| copy.get(..buffer.len())) else {
-            return file.read_exact_at(buffer, offset);
-        };
-        buffer.copy_from_slice(copy);
+        file.read_exact_at(buffer, offset)?;
+        for (start, copy) in self.0.range(offset..offset + buffer.len() as u64) {
+            let rest = &mut buffer[(start - offset) as usize..];
+            let len = copy.len().min(rest.len());
+            rest[..len].copy_from_slice(&copy[..len]);
+        }
         Ok(())
     }
 
@@ -86,13 +88,17 @@ impl PinnedPages {
             let position = reads.borrow().len();
             let _ = database.for_each_row("key", |_, _| Err(Stop));
             let root = reads.borrow().get(position).map(|(offset, page)| (*offset, page.len() as u64));
+            // The first leaves need no copy, and the root is read again with the last path.
+            reads.borrow_mut().truncate(position);
             if let Some((offset, page_bytes)) = root {
                 read_last_path(&read_at, offset, page_bytes, len);
             }
         }
-        // A page is read first without and then with its overflow pages, and the later copy stays.
+        // A later read can begin at any page, so the copies are divided into pages of the smallest size.
         let mut pages = BTreeMap::new();
-        pages.extend(reads.into_inner());
+        for (offset, bytes) in reads.into_inner() {
+            pages.extend((offset..).step_by(PAGE_SIZE).zip(bytes.chunks(PAGE_SIZE).map(<[u8]>::to_vec)));
+        }
         PinnedPages(pages)
     }
 }
@@ -121,7 +127,7 @@ fn read_last_path(read_at: ReadAt<'_>, mut offset: u64, page_bytes: u64, len: u6
 
 #[cfg(test)]
 mod tests {
-    use engine::snapshot::bbolt::layout::{PAGE_SIZE, put_meta};
+    use engine::snapshot::bbolt::layout::put_meta;
     use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 
     use super::*;
@@ -151,7 +157,8 @@ mod tests {
         file.write_all_at(&contents, 0).unwrap();
         let (pages, len) = PinnedPages::capture(&file).unwrap().unwrap();
         assert!(pages.is_newest(&file));
-        assert!(pages.0.len() < 12, "{} pages were copied", pages.0.len());
+        // These are two meta pages, the root bucket, a branch, and two leaves with three overflow pages each.
+        assert_eq!(pages.0.len(), 12);
 
         // A full leaf has no overflow pages, and its first value has 1,000 bytes.
         let is_full_leaf = |page: &[u8]| {

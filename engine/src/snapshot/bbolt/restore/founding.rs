@@ -11,29 +11,48 @@ use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::mvcc::store::StoreState;
 use crate::snapshot::bbolt::read::{Database, Error};
 
-/// The buckets whose rows a restore keeps.
-const BUCKETS: [&str; 6] = ["key", "lease", "alarm", "auth", "authUsers", "authRoles"];
+/// The buckets other than `key` whose rows a restore keeps.
+const SMALL_BUCKETS: [&str; 5] = ["lease", "alarm", "auth", "authUsers", "authRoles"];
 
-/// Returns the founding of the cluster `cluster_id` that is restored from `database` with the revisions in
-/// `state`. The cluster ID covers the members and the token, and `state` covers `--bump-revision`.
-pub(super) fn derive(database: &Database<'_>, cluster_id: u64, state: StoreState) -> Result<Founding, Error> {
-    let mut hash = Sha1::new();
-    hash.update(cluster_id.to_le_bytes());
-    hash.update(state.revision.0.to_le_bytes());
-    hash.update(state.compacted.0.to_le_bytes());
-    for bucket in BUCKETS {
-        hash.update(bucket);
-        database.for_each_row(bucket, |key, value| {
-            // `etcdutl` records a bump as an empty row, which `state` already covers.
-            if value.is_empty() && bucket == "key" {
-                return Ok(());
-            }
-            // Hashing a checksum of each row is much faster than hashing the row.
-            hash.update(crc32c::crc32c_append(crc32c::crc32c(key), value).to_le_bytes());
-            Ok::<(), Error>(())
-        })?;
+/// Computes the founding of a restored cluster. The caller passes in the rows of the bucket `key`, which it reads anyway.
+pub(super) struct FoundingHasher(Sha1);
+
+impl FoundingHasher {
+    /// Begins the founding of the cluster `cluster_id` that is restored with the revisions in `state`. The cluster ID
+    /// covers the members and the token, and `state` covers `--bump-revision`.
+    pub(super) fn new(cluster_id: u64, state: StoreState) -> FoundingHasher {
+        let mut hash = Sha1::new();
+        hash.update(cluster_id.to_le_bytes());
+        hash.update(state.revision.0.to_le_bytes());
+        hash.update(state.compacted.0.to_le_bytes());
+        hash.update("key");
+        FoundingHasher(hash)
     }
-    Ok(from_hash(hash))
+
+    /// Adds the next row of the bucket `key`.
+    pub(super) fn add_key_row(&mut self, key: &[u8], value: &[u8]) {
+        // `etcdutl` records a bump as an empty row, which the revisions already cover.
+        if !value.is_empty() {
+            self.add_row(key, value);
+        }
+    }
+
+    /// Adds the other buckets of `database`, and returns the founding.
+    pub(super) fn finish(mut self, database: &Database<'_>) -> Result<Founding, Error> {
+        for bucket in SMALL_BUCKETS {
+            self.0.update(bucket);
+            database.for_each_row(bucket, |key, value| {
+                self.add_row(key, value);
+                Ok::<(), Error>(())
+            })?;
+        }
+        Ok(from_hash(self.0))
+    }
+
+    fn add_row(&mut self, key: &[u8], value: &[u8]) {
+        // Hashing a checksum of each row is much faster than hashing the row.
+        self.0.update(crc32c::crc32c_append(crc32c::crc32c(key), value).to_le_bytes());
+    }
 }
 
 /// Returns the founding of a member of the etcd cluster `cluster_id` that is imported with the store in
@@ -48,7 +67,12 @@ pub(super) fn derive(database: &Database<'_>, cluster_id: u64, state: StoreState
 /// Returns an error if the database cannot be read.
 pub fn of_import(plan: &RestorePlan<'_>, cluster_id: u64, last: EntryId) -> Result<Founding, Error> {
     if last.term == BOOTSTRAP_TERM && !plan.is_empty() {
-        return derive(plan.database, cluster_id, plan.state);
+        let mut hasher = FoundingHasher::new(cluster_id, plan.state);
+        plan.database.for_each_row("key", |key, value| {
+            hasher.add_key_row(key, value);
+            Ok::<(), Error>(())
+        })?;
+        return hasher.finish(plan.database);
     }
     Ok(from_hash(Sha1::new_with_prefix("import").chain_update(cluster_id.to_le_bytes())))
 }

@@ -10,6 +10,8 @@
 //! the rows that the plan selects.
 
 mod founding;
+mod key_map;
+mod links;
 mod plan;
 
 use raft::ConfState;
@@ -28,10 +30,11 @@ use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::history::{self, jump::JumpTable};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
-use crate::snapshot::transfer::build::StoreBuilder;
+use crate::snapshot::transfer::build::{NewIndex, StoreBuilder};
 use crate::snapshot::transfer::hint::Hint;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Member, Revision, Seq};
+use founding::FoundingHasher;
 pub use founding::of_import as import_founding;
 use plan::KeyRow;
 pub use plan::{RestorePlan, read_alarms, read_auth, read_leases};
@@ -89,14 +92,18 @@ pub fn restore(
     nonce: u64,
 ) -> Result<(StoreState, u64), Error> {
     let state = plan.state;
-    let founding = founding::derive(plan.database, target.identity.cluster, state)?;
+    let mut hasher = FoundingHasher::new(target.identity.cluster, state);
+    let importer = KeyImporter::open(disk, state.compacted)?;
+    let store = importer
+        .import(plan, &mut |key, value| hasher.add_key_row(key, value), &mut |op| disk.run(op).map(drop))?;
+    let founding = hasher.finish(plan.database)?;
     let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };
     let mut member_rows = vec![Row::Cluster(attributes)];
     member_rows.extend(target.initial_members.iter().cloned().map(Row::Member));
     let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
     let voters = target.initial_members.iter().map(|initial_member| initial_member.id);
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
-    let store_bytes = build_store(plan, &member_rows, applied, &members, disk)?;
+    let store_bytes = store.commit(&member_rows, applied, &members, disk)?;
     disk.run(Op::Create { file: founding.file_name(), len: 0 }).map_err(install::Error::from)?;
     // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
     let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
@@ -119,14 +126,9 @@ pub fn build_store(
     members: &IndexedConfState,
     disk: &mut dyn Disk,
 ) -> Result<u64, Error> {
-    let mut importer = KeyImporter::open(disk, plan.state.compacted)?;
-    let store_bytes = importer.import(plan, &mut |op| disk.run(op).map(drop))?;
-    let KeyImporter { mut builder, history, .. } = importer;
-    for row in member_rows {
-        builder.put_row(Table::Member, &row.key(), &row.encode());
-    }
-    builder.finish(disk, history.chunks(), plan.state, applied, members)?;
-    Ok(store_bytes)
+    let importer = KeyImporter::open(disk, plan.state.compacted)?;
+    let store = importer.import(plan, &mut |_, _| {}, &mut |op| disk.run(op).map(drop))?;
+    store.commit(member_rows, applied, members, disk)
 }
 
 /// Returns the size in bytes that the store of `plan` counts against the quota, without writing a file.
@@ -139,8 +141,43 @@ pub fn build_store(
 ///
 /// Returns an [`Error`] if the snapshot cannot be read.
 pub fn measure_store(plan: &RestorePlan<'_>) -> Result<u64, Error> {
-    KeyImporter::open(&mut MemDisk::new(), plan.state.compacted)?.import(plan, &mut |_| Ok(()))
+    let importer = KeyImporter::open(&mut MemDisk::new(), plan.state.compacted)?;
+    Ok(importer.import(plan, &mut |_, _| {}, &mut |_| Ok(()))?.bytes())
 }
+
+/// A store whose history has been written, and whose index lacks only the members.
+struct ImportedStore {
+    index: NewIndex,
+    history: HistoryImporter,
+    state: StoreState,
+}
+
+impl ImportedStore {
+    /// Returns the size of the index and the history in bytes.
+    fn bytes(&self) -> u64 {
+        self.index.index_bytes()
+            + self.history.chunks().iter().map(|chunk| u64::from(chunk.region)).sum::<u64>()
+    }
+
+    /// Writes the index as [`build_store`] describes, and returns the size of the store in bytes.
+    fn commit(
+        mut self,
+        member_rows: &[Row],
+        applied: EntryId,
+        members: &IndexedConfState,
+        disk: &mut dyn Disk,
+    ) -> Result<u64, Error> {
+        let store_bytes = self.bytes();
+        for row in member_rows {
+            self.index.put_row(Table::Member, &row.key(), &row.encode());
+        }
+        self.index.finish(disk, self.history.chunks(), self.state, applied, members)?;
+        Ok(store_bytes)
+    }
+}
+
+/// A function that receives the key and the value of each row of the `key` bucket.
+type OnRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 
 /// A function that carries out a disk operation of the history.
 type RunOp<'a> = &'a mut dyn FnMut(Op) -> Result<(), DiskError>;
@@ -174,24 +211,33 @@ impl KeyImporter {
         })
     }
 
-    /// Imports all rows of `plan`. Returns the size of the index and the history in bytes.
-    fn import(&mut self, plan: &RestorePlan<'_>, run: RunOp<'_>) -> Result<u64, Error> {
-        plan.for_each_version(|row| {
-            self.add(row)?;
+    /// Imports all rows of `plan`.
+    fn import(
+        mut self,
+        plan: &RestorePlan<'_>,
+        on_row: OnRow<'_>,
+        run: RunOp<'_>,
+    ) -> Result<ImportedStore, Error> {
+        plan.for_each_version(on_row, |row, prev| {
+            self.add(row, prev)?;
             self.flush(run)
         })?;
         self.seal(true)?;
         self.history.end();
         self.flush(run)?;
+        let mut index = self.builder.build_index()?;
         for (table, key, value) in &plan.table_rows {
-            self.builder.put_row(*table, key, value);
+            index.put_row(*table, key, value);
         }
-        let history_bytes: u64 = self.history.chunks().iter().map(|chunk| u64::from(chunk.region)).sum();
-        Ok(self.builder.index_bytes() + history_bytes)
+        Ok(ImportedStore { index, history: self.history, state: plan.state })
     }
 
-    /// Imports one version of a key.
-    fn add(&mut self, KeyRow { main, sub, is_tombstone, kv }: KeyRow<'_>) -> Result<(), Error> {
+    /// Imports one version of a key, whose previous version is the record `prev`.
+    fn add(
+        &mut self,
+        KeyRow { main, sub, is_tombstone, kv }: KeyRow<'_>,
+        prev: Option<Seq>,
+    ) -> Result<(), Error> {
         self.seal(main != self.last_main)?;
         self.last_main = main;
         let change = match is_tombstone {
@@ -203,7 +249,6 @@ impl KeyImporter {
                 lease: LeaseId(kv.lease),
             },
         };
-        let prev = self.builder.newest_seq(kv.key);
         let seq = Seq(self.builder.last().0.0 + 1);
         let jump = self.jumps.push(prev, seq, kv.version);
         record::encode(&mut self.unsealed, seq, jump, &NewRecord { main, sub, prev, key: kv.key, change });

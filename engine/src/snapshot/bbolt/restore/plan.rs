@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 
-use fixedbitset::FixedBitSet;
-
+use super::key_map::KeyMap;
+use super::links::RowLinks;
 use crate::auth::Auth;
 use crate::auth::record::{self as auth, AuthRow};
 use crate::lease::record::{self as lease, Lease, TTL_MAX};
@@ -18,17 +18,14 @@ use crate::mvcc::rows::RowKey;
 use crate::mvcc::store::{self, StoreState};
 use crate::request::AlarmKind;
 use crate::snapshot::bbolt::read::{Database, Error};
-use crate::types::{LeaseId, MemberId, Revision};
+use crate::types::{LeaseId, MemberId, Revision, Seq};
 use crate::wire::{self, KeyValue};
 
 /// The highest revision or auth revision that a restored store may have. It leaves room for future writes.
 const REVISION_MAX: i64 = i64::MAX / 2;
 
 /// The memory for the keys that one pass over a file checks. It holds about two million keys.
-const LIVE_BYTES_MAX: usize = 256 << 20;
-
-/// The approximate memory of a key that is being checked, without its name.
-const LIVE_KEY_BYTES: usize = 104;
+const KEY_BYTES_MAX: usize = 256 << 20;
 
 /// The number of passes beyond which more memory is used instead. It is a power of two.
 const PASSES_MAX: u64 = 64;
@@ -38,8 +35,7 @@ pub struct RestorePlan<'a> {
     pub(super) database: &'a Database<'a>,
     pub(super) state: StoreState,
     key_count: u64,
-    /// The positions of the rows of the `key` bucket that the compaction has made obsolete.
-    obsolete: FixedBitSet,
+    links: RowLinks,
     /// The rows of the metadata tables, except for the members.
     pub(super) table_rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
     warnings: Vec<String>,
@@ -56,14 +52,14 @@ impl<'a> RestorePlan<'a> {
     /// Returns [`Error::Corrupt`] if a page or row cannot be decoded, [`Error::Inconsistent`] if rows
     /// contradict each other, and [`Error::Disk`] if reading fails.
     pub fn new(database: &'a Database<'a>, bump: i64) -> Result<RestorePlan<'a>, Error> {
-        RestorePlan::within(database, bump, LIVE_BYTES_MAX)
+        RestorePlan::within(database, bump, KEY_BYTES_MAX)
     }
 
-    /// Does the work of [`RestorePlan::new`], with `live_bytes_max` of memory for the keys.
+    /// Does the work of [`RestorePlan::new`], with `key_bytes_max` of memory for the keys.
     pub(super) fn within(
         database: &'a Database<'a>,
         bump: i64,
-        live_bytes_max: usize,
+        key_bytes_max: usize,
     ) -> Result<RestorePlan<'a>, Error> {
         if !database.bucket_names().any(|name| name == b"key") {
             return Err(Error::Inconsistent("it has no bucket named key".into()));
@@ -71,13 +67,14 @@ impl<'a> RestorePlan<'a> {
         let compacted = read_compaction_revision(database)?;
         let leases = read_leases(database)?;
         let lease_ids = leases.keys().copied().collect();
-        let mut keys = KeyChecker::new(compacted, bump > 0, live_bytes_max);
+        let mut keys = KeyChecker::new(compacted, bump > 0, key_bytes_max);
         let mut key_count = 0;
         while keys.begin_pass() {
             database.for_each_row("key", |key, value| keys.add(KeyRow::parse(key, value)?))?;
             keys.check_leases(&lease_ids)?;
-            key_count += keys.live.len() as u64;
+            key_count += keys.newest.iter().filter(|(_, row)| row.is_live()).count() as u64;
         }
+        keys.links.finish();
         // The compaction revision is the higher one if the compaction has removed the newest rows.
         let revision = keys.last.0.max(compacted).max(Revision::INITIAL);
         let (mut state, mut bumped) = (StoreState { revision, compacted }, keys.bumped);
@@ -103,7 +100,7 @@ impl<'a> RestorePlan<'a> {
         for (key, value) in read_auth(database, &mut warnings)?.rows() {
             table_rows.push((Table::Auth, key, value));
         }
-        Ok(RestorePlan { database, state, key_count, obsolete: keys.obsolete, table_rows, warnings })
+        Ok(RestorePlan { database, state, key_count, links: keys.links, table_rows, warnings })
     }
 
     /// Returns the revision of the restored store.
@@ -126,17 +123,29 @@ impl<'a> RestorePlan<'a> {
         self.state.revision == Revision::INITIAL && self.table_rows.is_empty()
     }
 
-    /// Calls `visit` for each version of a key that is to be restored, in revision order.
+    /// Calls `visit` for each version of a key that is to be restored, in revision order, with the sequence number of
+    /// the key's previous version. `on_row` receives the key and the value of every row, even of an obsolete one.
     pub(super) fn for_each_version<E: From<Error>>(
         &self,
-        mut visit: impl FnMut(KeyRow<'_>) -> Result<(), E>,
+        mut on_row: impl FnMut(&[u8], &[u8]),
+        mut visit: impl FnMut(KeyRow<'_>, Option<Seq>) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut position = 0;
         self.database.for_each_row("key", |key, value| {
-            position += 1;
-            if self.obsolete.contains(position - 1) { Ok(()) } else { visit(KeyRow::parse(key, value)?) }
+            on_row(key, value);
+            if !self.links.is_obsolete(position) {
+                visit(KeyRow::parse(key, value)?, self.links.previous_seq(position))?;
+            }
+            position = next_position(position)?;
+            Ok(())
         })
     }
+}
+
+fn next_position(position: u32) -> Result<u32, Error> {
+    position
+        .checked_add(1)
+        .ok_or_else(|| Error::Corrupt(format!("it has more than {position} versions of keys")))
 }
 
 /// A row of the `key` bucket that is valid by itself.
@@ -193,13 +202,20 @@ impl<'a> KeyRow<'a> {
     }
 }
 
-/// The newest put of a key that exists.
-struct LiveKey {
+/// The newest row of a key so far. All fields but the position are zero for a tombstone.
+#[derive(Clone, Copy)]
+struct NewestRow {
     /// The position of the row in the `key` bucket.
-    position: usize,
+    position: u32,
     create_revision: i64,
     version: i64,
     lease: LeaseId,
+}
+
+impl NewestRow {
+    fn is_live(&self) -> bool {
+        self.version > 0
+    }
 }
 
 /// The keys whose hash leaves `remainder` when it is divided by `divisor`.
@@ -226,7 +242,7 @@ impl Partition {
     }
 }
 
-/// Checks the rows of the `key` bucket against each other, and finds the obsolete ones.
+/// Checks the rows of the `key` bucket against each other, finds the obsolete ones, and links the others.
 ///
 /// The versions of one key do not depend on those of another. When the keys no longer fit in memory, half of them are
 /// therefore left to a later pass over the rows.
@@ -238,11 +254,10 @@ struct KeyChecker {
     /// The keys that the current pass checks, and those that are left to later passes.
     partition: Partition,
     postponed: Vec<Partition>,
-    live: BTreeMap<Box<[u8]>, LiveKey>,
-    live_bytes: usize,
-    live_bytes_max: usize,
-    obsolete: FixedBitSet,
-    row_count: usize,
+    newest: KeyMap<NewestRow>,
+    key_bytes_max: usize,
+    links: RowLinks,
+    row_count: u32,
     /// The main revision and sub revision of the last row.
     last: (Revision, u32),
     /// The revision of the last row that `--bump-revision` wrote.
@@ -250,16 +265,15 @@ struct KeyChecker {
 }
 
 impl KeyChecker {
-    fn new(compacted: Revision, compacts_all: bool, live_bytes_max: usize) -> KeyChecker {
+    fn new(compacted: Revision, compacts_all: bool, key_bytes_max: usize) -> KeyChecker {
         KeyChecker {
             compacted,
             compacts_all,
             partition: Partition::ALL,
             postponed: vec![Partition::ALL],
-            live: BTreeMap::new(),
-            live_bytes: 0,
-            live_bytes_max,
-            obsolete: FixedBitSet::new(),
+            newest: KeyMap::new(),
+            key_bytes_max,
+            links: RowLinks::default(),
             row_count: 0,
             last: (Revision(0), 0),
             bumped: None,
@@ -269,9 +283,11 @@ impl KeyChecker {
     /// Prepares for the first row, or returns false if all keys have been checked.
     fn begin_pass(&mut self) -> bool {
         let Some(partition) = self.postponed.pop() else { return false };
-        self.live.clear();
-        (self.partition, self.live_bytes) = (partition, 0);
-        (self.row_count, self.last, self.bumped) = (0, (Revision(0), 0), None);
+        self.newest = KeyMap::new();
+        self.partition = partition;
+        self.row_count = 0;
+        self.last = (Revision(0), 0);
+        self.bumped = None;
         true
     }
 
@@ -280,50 +296,49 @@ impl KeyChecker {
         let [kept, postponed] = self.partition.halves();
         self.partition = kept;
         self.postponed.push(postponed);
-        self.live.retain(|key, _| kept.contains(key));
-        self.live_bytes = self.live.keys().map(|key| LIVE_KEY_BYTES + key.len()).sum();
+        self.newest.retain(|key| kept.contains(key));
     }
 
     fn add(&mut self, row: KeyRow<'_>) -> Result<(), Error> {
-        let KeyRow { main, sub, is_tombstone, kv } = row;
+        let KeyRow { main, sub, .. } = row;
         if (main, sub) <= self.last || Some(main) == self.bumped {
             return Err(row.inconsistent("has the same revision as the row before it"));
         }
-        let is_checked = self.partition.contains(kv.key);
         if main > self.compacted {
             self.check_follows_previous_row(&row)?;
-            if is_checked {
-                self.check_follows_previous_version(&row)?;
-            }
         }
         let position = self.row_count;
-        (self.row_count, self.last) = (position + 1, (main, sub));
+        self.row_count = next_position(position)?;
+        self.last = (main, sub);
         if row.is_bump() {
             self.bumped = Some(main);
-            self.obsolete.grow_and_insert(position);
-            return Ok(());
+            self.links.mark_obsolete(position);
+        } else if self.partition.contains(row.kv.key) {
+            self.add_version(&row, position)?;
         }
-        if !is_checked {
-            return Ok(());
+        Ok(())
+    }
+
+    /// Makes `row` the newest one of its key.
+    fn add_version(&mut self, row: &KeyRow<'_>, position: u32) -> Result<(), Error> {
+        let KeyValue { key, create_revision, version, lease, .. } = row.kv;
+        let older =
+            self.newest.insert(key, NewestRow { position, create_revision, version, lease: LeaseId(lease) });
+        if row.main > self.compacted {
+            KeyChecker::check_follows_previous_version(row, older)?;
         }
-        let KeyValue { create_revision, version, .. } = kv;
-        let put = LiveKey { position, create_revision, version, lease: LeaseId(kv.lease) };
-        let replaced =
-            if is_tombstone { self.live.remove(kv.key) } else { self.live.insert(kv.key.into(), put) };
-        match (is_tombstone, &replaced) {
-            (false, None) => self.live_bytes += LIVE_KEY_BYTES + kv.key.len(),
-            (true, Some(_)) => self.live_bytes -= LIVE_KEY_BYTES + kv.key.len(),
-            _ => {}
-        }
-        if self.live_bytes > self.live_bytes_max && self.partition.divisor < PASSES_MAX {
-            self.postpone_half();
-        }
-        if let Some(replaced) = replaced.filter(|_| self.compacts_all || main <= self.compacted) {
-            self.obsolete.grow_and_insert(replaced.position);
+        if let Some(older) = older {
+            if older.is_live() && (self.compacts_all || row.main <= self.compacted) {
+                self.links.mark_obsolete(older.position);
+            }
+            self.links.link(position, older.position);
         }
         // A tombstone exactly at the compaction revision stays, because a watch from there delivers it.
-        if is_tombstone && (self.compacts_all || main < self.compacted) {
-            self.obsolete.grow_and_insert(position);
+        if row.is_tombstone && (self.compacts_all || row.main < self.compacted) {
+            self.links.mark_obsolete(position);
+        }
+        if self.newest.bytes() > self.key_bytes_max && self.partition.divisor < PASSES_MAX {
+            self.postpone_half();
         }
         Ok(())
     }
@@ -345,9 +360,9 @@ impl KeyChecker {
     }
 
     /// Checks that a row after the compaction revision directly follows the previous version of its key.
-    fn check_follows_previous_version(&self, row: &KeyRow<'_>) -> Result<(), Error> {
+    fn check_follows_previous_version(row: &KeyRow<'_>, older: Option<NewestRow>) -> Result<(), Error> {
         let found = (row.kv.create_revision, row.kv.version);
-        let expected = match self.live.get(row.kv.key) {
+        let expected = match older.filter(NewestRow::is_live) {
             None if row.is_tombstone => return Err(row.inconsistent("is deleted but does not exist")),
             Some(_) if row.is_tombstone => return Ok(()),
             Some(live) => (live.create_revision, live.version + 1),
@@ -365,7 +380,7 @@ impl KeyChecker {
     /// Checks that the lease of every key exists. etcd removes a lease and its keys in one transaction.
     fn check_leases(&self, leases: &BTreeSet<LeaseId>) -> Result<(), Error> {
         let is_missing = |id: LeaseId| id != LeaseId::NONE && !leases.contains(&id);
-        match self.live.iter().find(|(_, live)| is_missing(live.lease)) {
+        match self.newest.iter().find(|(_, live)| is_missing(live.lease)) {
             None => Ok(()),
             Some((key, live)) => Err(Error::Inconsistent(format!(
                 "key \"{}\" is attached to lease {:x}, which does not exist",

@@ -1,5 +1,6 @@
 //! Tests that restore snapshot files and start a member from the result.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -531,8 +532,13 @@ fn unusual_auth_rows_and_alarms_that_etcd_stores_are_accepted() {
 
 /// Returns a valid history of three keys with one change per revision.
 fn random_rows(rng: &mut Pcg) -> Vec<TestRow> {
+    let count = 1 + rng.below(10) as i64;
+    random_history(rng, count)
+}
+
+fn random_history(rng: &mut Pcg, count: i64) -> Vec<TestRow> {
     let mut rows: Vec<TestRow> = Vec::new();
-    for main in 2..3 + rng.below(10) as i64 {
+    for main in 2..2 + count {
         let key = [b"a", b"b", b"c"][rng.below(3) as usize];
         let live = rows.iter().rfind(|row| row.kv.key == key).filter(|row| row.kv.version > 0);
         let mut next = match live {
@@ -609,16 +615,48 @@ fn check_in_several_passes_has_the_same_result_as_one_in_a_single_pass() {
         let file = file_of_rows(&rows, compacted);
         let read = |buffer: &mut [u8], at: u64| io::Read::read_exact(&mut &file[at as usize..], buffer);
         let database = Database::open(&read, file.len() as u64, true).unwrap();
-        let [single, few, many] = [usize::MAX, 150, 0].map(|live_bytes_max| {
+        let [single, few, many] = [usize::MAX, 150, 0].map(|key_bytes_max| {
             let (plan, mut versions) =
-                (RestorePlan::within(&database, bump, live_bytes_max).ok()?, Vec::new());
-            let visit = |row: KeyRow<'_>| {
-                versions.push((row.main, row.sub));
+                (RestorePlan::within(&database, bump, key_bytes_max).ok()?, Vec::new());
+            let visit = |row: KeyRow<'_>, prev| {
+                versions.push((row.main, row.sub, prev));
                 Ok::<_, Error>(())
             };
-            plan.for_each_version(visit).unwrap();
+            plan.for_each_version(|_, _| {}, visit).unwrap();
             Some((plan.state.revision, plan.table_rows, versions))
         });
         assert_eq!([few, many], [single.clone(), single], "seed {seed}");
+    }
+}
+
+#[test]
+fn each_version_is_linked_to_the_last_restored_one_of_its_key() {
+    // In the first file, an obsolete put lies between two tombstones at the compaction revision.
+    let transaction = [row(3, b"a", 0, 0), row(3, b"a", 3, 1), row(3, b"a", 0, 0)];
+    let rows: Vec<_> = (0..).zip(transaction).map(|(sub, row)| TestRow { sub, ..row }).collect();
+    let mut files = vec![file_of_rows(&rows, 3)];
+    files.extend(
+        (0..30).map(|seed| file_of_rows(&random_history(&mut Pcg::new(seed), 1000), 32 * seed as i64)),
+    );
+    for (number, file) in files.iter().enumerate() {
+        let read = |buffer: &mut [u8], at: u64| io::Read::read_exact(&mut &file[at as usize..], buffer);
+        let database = Database::open(&read, file.len() as u64, true).unwrap();
+        for (bump, key_bytes_max) in [(0, usize::MAX), (0, 150), (50, usize::MAX)] {
+            let mut newest = BTreeMap::new();
+            let mut seq = 0;
+            let visit = |row: KeyRow<'_>, prev| {
+                seq += 1;
+                assert_eq!(
+                    prev,
+                    newest.insert(row.kv.key.to_vec(), Seq(seq)),
+                    "record {seq} of file {number}"
+                );
+                Ok::<_, Error>(())
+            };
+            RestorePlan::within(&database, bump, key_bytes_max)
+                .unwrap()
+                .for_each_version(|_, _| {}, visit)
+                .unwrap();
+        }
     }
 }
