@@ -8,7 +8,7 @@ use engine::replica;
 use tuning::ProbeError;
 use tuning::probe::{limits, threads};
 
-use crate::runtime::{FRONTEND_POOL_SIZE, REPLICA_POOL_SIZE};
+use crate::runtime::{FRONTEND_POOL_SIZE, replica_pool_size};
 use crate::telemetry::logging::Logger;
 
 /// The threads that the server starts besides its event loops and their pools: one that deletes files, the
@@ -19,9 +19,11 @@ const HELPER_THREADS: usize = 4;
 /// The threads that the epoll backend needs at least. The pool grows on demand, and works with one thread.
 const THREADS_MIN: usize = HELPER_THREADS + 1;
 
-/// The threads for a server without frontend threads whose pool has its full size. io_uring requires them,
+/// Returns the threads for a server without frontend threads whose pool has its full size. io_uring requires them,
 /// because a pool that grew up to the limit would leave no room for the kernel's workers.
-const REPLICA_THREADS: usize = HELPER_THREADS + REPLICA_POOL_SIZE;
+fn replica_threads() -> usize {
+    HELPER_THREADS + replica_pool_size()
+}
 
 /// The threads for one frontend thread, glommio's helper for it, and its pool.
 const FRONTEND_THREADS: usize = 2 + FRONTEND_POOL_SIZE;
@@ -55,18 +57,18 @@ pub(super) struct ThreadBudget(usize);
 impl ThreadBudget {
     /// Finds out how many of the threads for `event_loops` event loops, at least 1, can be started.
     pub(super) fn measure(event_loops: usize) -> ThreadBudget {
-        ThreadBudget(threads::available(REPLICA_THREADS + (event_loops - 1) * FRONTEND_THREADS))
+        ThreadBudget(threads::available(replica_threads() + (event_loops - 1) * FRONTEND_THREADS))
     }
 
     /// Checks that there are enough threads for the io_uring backend.
     pub(super) fn check_uring(self) -> Result<(), ProbeError> {
-        self.require(REPLICA_THREADS, "io_uring")
+        self.require(replica_threads(), "io_uring")
     }
 
     /// Returns how many of the `wanted` event loops fit this budget and the limit of `open_files`, which is
     /// at least 1. Warns if that is fewer.
     pub(super) fn limit_event_loops(self, wanted: usize, open_files: Option<u64>, log: &Logger) -> usize {
-        let by_threads = self.0.saturating_sub(REPLICA_THREADS) / FRONTEND_THREADS;
+        let by_threads = self.0.saturating_sub(replica_threads()) / FRONTEND_THREADS;
         let by_files = limits::frontends_max(open_files);
         let event_loops = wanted.min(1 + by_threads.min(by_files));
         if event_loops < wanted {
@@ -103,8 +105,8 @@ mod tests {
         let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
         for (threads, open_files, event_loops) in [
             (1000, None, 8),
-            (REPLICA_THREADS + 2 * FRONTEND_THREADS, None, 3),
-            (REPLICA_THREADS + 2 * FRONTEND_THREADS - 1, None, 2),
+            (replica_threads() + 2 * FRONTEND_THREADS, None, 3),
+            (replica_threads() + 2 * FRONTEND_THREADS - 1, None, 2),
             (THREADS_MIN, None, 1),
             (1000, Some(151), 1),
             (1000, Some(256), 4),
@@ -117,7 +119,7 @@ mod tests {
 
     #[test]
     fn io_uring_requires_threads_for_its_whole_pool() {
-        assert_eq!(ThreadBudget(REPLICA_THREADS).check_uring(), Ok(()));
-        assert!(ThreadBudget(REPLICA_THREADS - 1).check_uring().unwrap_err().0.contains("TasksMax="));
+        assert_eq!(ThreadBudget(replica_threads()).check_uring(), Ok(()));
+        assert!(ThreadBudget(replica_threads() - 1).check_uring().unwrap_err().0.contains("TasksMax="));
     }
 }

@@ -5,7 +5,7 @@
 //! A name lookup that finds the share of its kind occupied gets a thread outside the pool; see
 //! [`BlockingPool::look_up`]. Within a kind, the clients for which the jobs run take turns.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -39,32 +39,42 @@ pub(crate) enum JobKind {
     CertificateLookup,
 }
 
-/// The maximum number of concurrent jobs of each kind, in the order of the discriminants.
-const LIMITS: [(JobKind, usize); 8] = [
-    (JobKind::ColdRead, engine::mvcc::history::cold::READS_MAX),
-    (JobKind::FileWrite, 4),
-    (JobKind::ClientHandshake, 2),
-    (JobKind::PeerHandshake, 2),
-    (JobKind::Password, 2),
-    (JobKind::JsonConversion, 2),
-    (JobKind::PeerLookup, 2),
-    (JobKind::CertificateLookup, 2),
-];
+/// The maximum number of concurrent handshakes with clients, and with peers, on one event loop.
+const HANDSHAKES_MAX: usize = 2;
 
-/// Size of the replica thread's pool. Four threads are left for work without a limit.
-pub(crate) const REPLICA_POOL_SIZE: usize = {
-    let (mut size, mut kind) = (4, 0);
-    while kind < LIMITS.len() {
-        assert!(LIMITS[kind].0 as usize == kind, "the limits must be in the order of the discriminants");
-        size += LIMITS[kind].1;
-        kind += 1;
-    }
-    size
-};
+/// The maximum number of concurrent JSON conversions on one event loop.
+const CONVERSIONS_MAX: usize = 2;
+
+/// The number of variants of [`JobKind`].
+const KIND_COUNT: usize = 8;
+
+/// Returns the maximum number of concurrent jobs of each kind on `cpus` CPUs, in the order of the discriminants.
+/// Computation that unauthenticated clients can trigger gets at most half of the CPUs.
+fn limits(cpus: usize) -> [(JobKind, usize); KIND_COUNT] {
+    let half_of_cpus = (cpus / 2).max(1);
+    [
+        (JobKind::ColdRead, engine::mvcc::history::cold::READS_MAX),
+        (JobKind::FileWrite, 4),
+        (JobKind::ClientHandshake, HANDSHAKES_MAX.min(half_of_cpus)),
+        (JobKind::PeerHandshake, HANDSHAKES_MAX.min(half_of_cpus)),
+        (JobKind::Password, half_of_cpus),
+        (JobKind::JsonConversion, CONVERSIONS_MAX),
+        (JobKind::PeerLookup, 2),
+        (JobKind::CertificateLookup, 2),
+    ]
+}
+
+/// The [`limits`] for the CPUs that are available to the process.
+static LIMITS: LazyLock<[usize; KIND_COUNT]> =
+    LazyLock::new(|| limits(available_parallelism().map_or(1, usize::from)).map(|(_, limit)| limit));
+
+/// Returns the size of the replica thread's pool. Four threads are left for work without a limit.
+pub(crate) fn replica_pool_size() -> usize {
+    4 + LIMITS.iter().sum::<usize>()
+}
 
 /// Size of each frontend thread's pool.
-pub(crate) const FRONTEND_POOL_SIZE: usize =
-    LIMITS[JobKind::ClientHandshake as usize].1 + LIMITS[JobKind::JsonConversion as usize].1;
+pub(crate) const FRONTEND_POOL_SIZE: usize = HANDSHAKES_MAX + CONVERSIONS_MAX;
 
 /// Time for which a lookup waits for a slot before it gets a thread of its own. Lookups that succeed free
 /// their slots sooner than that.
@@ -74,17 +84,8 @@ const LOOKUP_SLOT_WAIT: Duration = Duration::from_millis(50);
 static EXTRA_LOOKUP_THREADS: Semaphore = Semaphore::const_new(64);
 
 thread_local! {
-    /// The free slots of this thread's pool. Computation that unauthenticated clients can trigger is also
-    /// limited to half of the CPUs.
-    static SLOTS: [Arc<FairSlots>; LIMITS.len()] = LIMITS.map(|(kind, limit)| {
-        let is_computation = matches!(kind, JobKind::ClientHandshake | JobKind::PeerHandshake | JobKind::Password);
-        FairSlots::new(if is_computation { limit.min(half_of_cpus()) } else { limit })
-    });
-}
-
-/// Returns half the number of CPUs available to the process, and at least 1.
-fn half_of_cpus() -> usize {
-    available_parallelism().map_or(1, |count| (count.get() / 2).max(1))
+    /// The free slots of this thread's pool.
+    static SLOTS: [Arc<FairSlots>; KIND_COUNT] = LIMITS.map(FairSlots::new);
 }
 
 /// The time for which an idle blocking thread is kept, which is for the life of the process.
@@ -196,6 +197,17 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    #[test]
+    fn limits_are_in_the_order_of_the_discriminants() {
+        assert!(limits(1).into_iter().map(|(kind, _)| kind as usize).eq(0..KIND_COUNT));
+    }
+
+    #[test]
+    fn passwords_may_use_half_of_the_cpus() {
+        let threads = [1, 2, 3, 4, 16, 128].map(|cpus| limits(cpus)[JobKind::Password as usize].1);
+        assert_eq!(threads, [1, 1, 1, 2, 8, 64]);
+    }
 
     /// Regression test: the lookups of a lost member's name held both slots, so no other peer was reached.
     #[test]

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use futures_lite::future;
 
-pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, REPLICA_POOL_SIZE};
+pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, replica_pool_size};
 pub(crate) use cpu_clock::CpuClock;
 pub(crate) use notify::LocalNotify;
 pub(crate) use shared_sockets::{SharedSocket, SharedSockets};
@@ -57,7 +57,7 @@ impl Runtime {
     ///
     /// Fails if the operating system does not provide the resources that the executor needs.
     pub fn run<T>(self, main: impl Future<Output = T>) -> io::Result<T> {
-        self.block_on(REPLICA_POOL_SIZE, main)
+        self.block_on(replica_pool_size(), main)
     }
 
     /// Turns the current thread into a frontend thread and runs `main` to completion.
