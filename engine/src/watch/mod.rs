@@ -56,6 +56,7 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::view::View;
 use crate::request::{KeyRange, RangeEnd};
+use crate::steps;
 use crate::types::{Revision, Seq};
 use keys::{KeyIndex, Keys};
 use lag::{HistoryPosition, LagTracker};
@@ -153,6 +154,9 @@ pub struct Watchers {
     complete: HistoryPosition,
     /// Streams that have something to send. [`Watchers::poll_ready`] skips those that have been closed.
     ready: Vec<u32>,
+    /// Streams that may have unsent events. A stream joins when it becomes ready, and leaves when
+    /// [`Watchers::oldest`] finds that it needs no revision, so that no search visits the quiet streams.
+    active: BTreeSet<u32>,
     /// Streams that are waiting for the current revision to be matched completely.
     parked: BTreeSet<u32>,
     /// Streams with a deferred progress request, each with the store's revision at the time of the request,
@@ -173,7 +177,7 @@ pub struct Watchers {
 /// Number of watchers that can be checked for one unit of [`Budget`].
 const WATCHERS_PER_BUDGET_UNIT: u32 = 16;
 
-/// How long the result of [`Watchers::oldest`] is cached for each stream and watcher, so that
+/// How long the result of [`Watchers::oldest`] is cached for each active stream and unsynced watcher, so that
 /// finding it takes a few percent of the time at most.
 const OLDEST_CACHE_TTL_PER_ENTRY: Duration = Duration::from_micros(1);
 
@@ -195,6 +199,7 @@ impl Watchers {
             matched: Seq(0),
             complete: HistoryPosition { seq: Seq(0), revision: Revision(0) },
             ready: Vec::new(),
+            active: BTreeSet::new(),
             parked: BTreeSet::new(),
             progress_requests: BTreeSet::new(),
             timers: BTreeSet::new(),
@@ -255,6 +260,7 @@ impl Watchers {
         }
         self.timers.remove(&(stream.progress_at, id.0));
         self.parked.remove(&id.0);
+        self.active.remove(&id.0);
         if let Some(tracking) = stream.tracking {
             self.tracked.remove(id.0, tracking);
         }
@@ -531,7 +537,7 @@ impl Watchers {
     /// This is called in every event-loop iteration, so the result is cached for 10 ms or more. A cached result is
     /// always safe: cursors only move forward, and creating a watcher lowers the cached value immediately.
     pub fn oldest(&mut self, now: Instant) -> Option<Revision> {
-        let entries = self.streams.len() + self.synced + self.unsynced;
+        let entries = self.active.len() + self.unsynced;
         let ttl = OLDEST_CACHE_TTL.max(OLDEST_CACHE_TTL_PER_ENTRY * entries as u32);
         match self.oldest {
             Some((at, oldest)) if now.saturating_duration_since(at) < ttl => oldest,
@@ -551,19 +557,26 @@ impl Watchers {
         }
     }
 
-    fn find_oldest(&self) -> Option<Revision> {
-        let streams = self.streams.iter().flatten();
-        let needed = streams.filter_map(|stream| {
+    fn find_oldest(&mut self) -> Option<Revision> {
+        let first_unmatched = (self.synced + self.unsynced > 0).then(|| self.complete.revision.next());
+        let mut oldest = first_unmatched;
+        self.active.retain(|&slot| {
+            steps::count();
+            let stream = self.streams[slot as usize].as_mut().expect("an active stream is open");
             let unsynced = stream.unsynced.iter().filter_map(|slot| match &self.table.get(slot).state {
                 WatcherState::Unsynced(unsynced) => Some(unsynced.from),
                 WatcherState::Synced | WatcherState::Removed => None,
             });
-            unsynced.chain(stream.sending.map(|(first, _)| first)).chain(stream.first_event_revision()).min()
+            let needed = unsynced
+                .chain(stream.sending.map(|(first, _)| first))
+                .chain(stream.first_event_revision())
+                .min();
+            oldest = oldest.into_iter().chain(needed).min();
+            stream.is_active = needed.is_some();
+            stream.is_active
         });
-        let unmatched = (self.synced + self.unsynced > 0).then(|| self.complete.revision.next());
-        let oldest = needed.chain(unmatched).min()?;
         // Keep one more revision, because an event may be sent with the key's previous value.
-        Some(Revision(oldest.0 - 1).max(self.lag.cutoff().revision))
+        Some(Revision(oldest?.0 - 1).max(self.lag.cutoff().revision))
     }
 
     /// Returns an estimate of the memory that a stream's watchers, their keys and its queue hold, in bytes.
@@ -602,6 +615,10 @@ impl Watchers {
     }
 
     fn mark_ready(&mut self, slot: u32) {
+        if !self.stream(slot).is_active {
+            self.stream(slot).is_active = true;
+            self.active.insert(slot);
+        }
         if !std::mem::replace(&mut self.stream(slot).ready, true) {
             self.ready.push(slot);
         }

@@ -56,6 +56,8 @@ pub(super) struct Stream {
     pub sending: Option<(Revision, usize)>,
     /// Whether the stream is in the list of ready streams.
     pub ready: bool,
+    /// Whether the stream is in the set of active streams.
+    pub is_active: bool,
     /// The revisions of the oldest and of the latest deferred progress request.
     pub requested_progress: Option<(Revision, Revision)>,
     /// The time at which the next periodic progress notifications are due.
@@ -84,6 +86,7 @@ impl Stream {
             starts: BTreeSet::new(),
             sending: None,
             ready: false,
+            is_active: false,
             requested_progress: None,
             progress_at,
             told: Revision(0),

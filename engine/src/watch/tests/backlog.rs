@@ -62,3 +62,24 @@ fn queue_that_is_almost_drained_releases_its_memory() {
     }
     assert_eq!(model.watchers.memory_bytes(id), idle_bytes);
 }
+
+#[test]
+fn search_for_the_oldest_revision_visits_only_the_streams_that_have_had_output() {
+    let mut model = model();
+    let streams: Vec<_> = (0..100).map(|_| open(&mut model, 1)).collect();
+    let check = |model: &mut Model, oldest, visited| {
+        model.now += Duration::from_secs(1);
+        let search = || assert_eq!(model.watchers.oldest(model.now), Some(Revision(oldest)));
+        assert_eq!(steps::measure(search), visited);
+    };
+    check(&mut model, 1, 100);
+    check(&mut model, 1, 0);
+    write(&mut model, 3);
+    for &stream in &streams[1..] {
+        while poll(&mut model, stream) != Poll::Idle {}
+    }
+    check(&mut model, 1, 100);
+    check(&mut model, 1, 1);
+    model.watchers.close(streams[0]);
+    check(&mut model, 4, 0);
+}

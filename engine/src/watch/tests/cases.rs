@@ -561,7 +561,7 @@ fn progress_and_cancel_requests_do_not_visit_the_other_watchers_of_the_stream() 
     for (watch_id, start) in (1..).zip([0; 50].into_iter().chain([1; 50]).chain([9])) {
         watchers.create(id, &CreateRequest { keys, start, id: watch_id, options }, &view);
     }
-    let steps = crate::steps::measure(|| {
+    let steps = steps::measure(|| {
         for watch_id in 51..=101 {
             watchers.request_progress(origin(), id, view.revision);
             watchers.cancel(id, watch_id, view.revision);
