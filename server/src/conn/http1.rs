@@ -5,6 +5,7 @@
 //! the ones that have expired. The connection's own task then closes it.
 
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -22,7 +23,7 @@ use service::http::timeouts::Http1Timer;
 
 use crate::runtime::{LocalNotify, SharedSocket, SharedSockets, Stream};
 
-/// Time between two scans of all deadlines.
+/// Time between two scans of the deadlines whose timers are running.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves HTTP/1 requests with `endpoints` until the connection closes or `deadline` expires. `head` holds
@@ -52,27 +53,42 @@ pub(crate) async fn serve(
 /// The deadlines of all connections of one thread that are not HTTP/2.
 #[derive(Debug, Default)]
 pub(super) struct Http1Timeouts {
-    deadlines: RefCell<Vec<Weak<Http1Deadline>>>,
+    table: Rc<RefCell<DeadlineTable>>,
     next_scan: Cell<Option<Instant>>,
+}
+
+/// The deadlines by their numbers. Each deadline keeps its own entries up to date.
+#[derive(Debug, Default)]
+struct DeadlineTable {
+    all: BTreeMap<u64, Weak<Http1Deadline>>,
+    /// The deadlines whose timers are running. Idle connections and quiet streams are not among them.
+    running: BTreeSet<u64>,
+    next_number: u64,
 }
 
 impl Http1Timeouts {
     /// Starts the deadline of a newly accepted connection. Dropping the result cancels it.
     pub(super) fn register(&self, now: Instant, remote: Option<SocketAddr>) -> Rc<Http1Deadline> {
+        let mut table = self.table.borrow_mut();
+        let number = table.next_number;
+        table.next_number += 1;
         let deadline = Rc::new(Http1Deadline {
+            number,
+            table: Rc::clone(&self.table),
             remote,
             is_for_clients: Cell::new(false),
             timer: Cell::new(Http1Timer::new(now)),
             parked_reader: RefCell::default(),
             expired: LocalNotify::default(),
         });
-        self.deadlines.borrow_mut().push(Rc::downgrade(&deadline));
+        table.all.insert(number, Rc::downgrade(&deadline));
+        table.running.insert(number);
         deadline
     }
 
     /// Closes the connections to client ports that are between two requests.
     pub(super) fn close_idle_clients(&self) {
-        for deadline in self.deadlines.borrow().iter().filter_map(Weak::upgrade) {
+        for deadline in self.table.borrow().all.values().filter_map(Weak::upgrade) {
             if deadline.is_for_clients.get() && deadline.is_between_requests() {
                 deadline.expired.notify();
             }
@@ -86,8 +102,9 @@ impl Http1Timeouts {
             return;
         }
         self.next_scan.set(Some(now + SCAN_INTERVAL));
-        self.deadlines.borrow_mut().retain(|deadline| {
-            let Some(deadline) = deadline.upgrade() else { return false };
+        let DeadlineTable { all, running, .. } = &mut *self.table.borrow_mut();
+        running.retain(|number| {
+            let deadline = all[number].upgrade().expect("a dropped deadline has left the table");
             let Some(reason) = deadline.timer.get().expired(now) else { return true };
             on_expired(reason, deadline.remote);
             deadline.expired.notify();
@@ -104,6 +121,8 @@ impl Http1Timeouts {
 /// has gone.
 #[derive(Debug)]
 pub(crate) struct Http1Deadline {
+    number: u64,
+    table: Rc<RefCell<DeadlineTable>>,
     remote: Option<SocketAddr>,
     /// Whether this is known to be an HTTP/1 connection to a client port.
     pub(super) is_for_clients: Cell<bool>,
@@ -113,12 +132,25 @@ pub(crate) struct Http1Deadline {
     expired: LocalNotify,
 }
 
+impl Drop for Http1Deadline {
+    fn drop(&mut self) {
+        let mut table = self.table.borrow_mut();
+        table.all.remove(&self.number);
+        table.running.remove(&self.number);
+    }
+}
+
 impl Http1Deadline {
     /// Reports progress to the timer. A half-closed connection expires if its new state does not allow that.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Http1Timer)) {
         let mut timer = self.timer.get();
         change(&mut timer);
         self.timer.set(timer);
+        if timer.is_running() {
+            self.table.borrow_mut().running.insert(self.number);
+        } else {
+            self.table.borrow_mut().running.remove(&self.number);
+        }
         if !timer.allows_half_close() && self.parked_reader.take().is_some() {
             self.expired.notify();
         }
@@ -232,6 +264,22 @@ mod tests {
 
     /// Regression test: hyper does not read again after a response until more input arrives, so an idle
     /// connection was closed as if its response had stalled.
+    #[test]
+    fn quiet_stream_is_not_scanned_until_its_client_stops_reading() {
+        let now = Instant::now();
+        let timeouts = Http1Timeouts::default();
+        let deadline = timeouts.register(now, None);
+        deadline.update(|timer| timer.on_phase(now, RequestPhase::Streaming));
+        drop(timeouts.register(now, None));
+        assert_eq!(timeouts.table.borrow().all.len(), 1);
+        assert!(timeouts.table.borrow().running.is_empty());
+
+        deadline.update(|timer| timer.on_sent(now, true));
+        let mut reasons = Vec::new();
+        timeouts.expire(now + Duration::from_secs(86_400), |reason, _| reasons.push(reason));
+        assert_eq!(reasons, ["write stalled"]);
+    }
+
     #[test]
     fn connection_stays_open_once_its_response_is_flushed() {
         let (now, mut context) = (Instant::now(), Context::from_waker(Waker::noop()));

@@ -1,7 +1,7 @@
 //! The frontend thread's side of forwarding: it queues requests, and tracks the credit and the memory of each
 //! call.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use net::grpc::CallId;
 use slotmap::SlotMap;
@@ -39,6 +39,8 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(crate) struct Forwarder {
     calls: SlotMap<Key, Entry>,
+    /// The calls that have used up their window. [`Forwarder::report_progress`] visits only these.
+    without_credit: BTreeSet<Key>,
     backlog: Backlog<Request>,
     /// The lowest number of full batches in the backlog since it was last cleared of ended calls.
     purged_batches: usize,
@@ -108,11 +110,15 @@ impl Forwarder {
     pub(crate) fn on_data(&mut self, call: ForwardedCall, len: usize) -> bool {
         let entry = &mut self.calls[call.0];
         entry.uncredited_bytes += len;
+        if entry.uncredited_bytes >= WINDOW_BYTES {
+            self.without_credit.insert(call.0);
+        }
         entry.uncredited_bytes >= WINDOW_BYTES / 2
     }
 
     /// Forgets a call that the replica thread has ended.
     pub(crate) fn on_end(&mut self, call: ForwardedCall) {
+        self.without_credit.remove(&call.0);
         let removed = self.calls.remove(call.0);
         assert!(removed.is_some(), "{call:?} has ended twice");
     }
@@ -135,14 +141,17 @@ impl Forwarder {
         let entry = &mut self.calls[call.0];
         let bytes = entry.uncredited_bytes.saturating_sub(withheld_bytes);
         entry.uncredited_bytes -= bytes;
+        if entry.uncredited_bytes < WINDOW_BYTES {
+            self.without_credit.remove(&call.0);
+        }
         self.backlog.push(call.id(), Request::Credit(bytes), &[]);
     }
 
     /// Tells the replica thread which responses lack credit although their clients are reading, so that it does not
     /// take them for stalled.
     pub(crate) fn report_progress(&mut self, mut blocked_position: impl FnMut(CallKey) -> Option<u64>) {
-        for (key, entry) in self.calls.iter_mut().filter(|(_, entry)| entry.uncredited_bytes >= WINDOW_BYTES)
-        {
+        for &key in &self.without_credit {
+            let entry = &mut self.calls[key];
             let position = blocked_position(entry.call_key);
             if position.is_none() || position != entry.blocked_position {
                 self.backlog.push(ForwardedCall(key).id(), Request::Credit(0), &[]);
@@ -153,6 +162,7 @@ impl Forwarder {
 
     /// Cancels a call that has ended before its response was complete.
     pub(crate) fn cancel(&mut self, call: ForwardedCall) {
+        self.without_credit.remove(&call.0);
         self.calls.remove(call.0);
         self.backlog.push(call.id(), Request::Cancel, &[]);
         if self.backlog.full_batches() > 2 * self.purged_batches {

@@ -118,7 +118,18 @@ impl Http1Timer {
     /// Returns the name of the timeout that has expired, if any. It is a limit name that
     /// [`abuse::remedy`](net::h2::abuse::remedy) knows.
     pub fn expired(&self, now: Instant) -> Option<&'static str> {
-        let (max, name) = match self.state {
+        let (max, name) = self.timeout()?;
+        (now >= self.since + max).then_some(name)
+    }
+
+    /// Returns whether the connection can time out in its current state.
+    pub fn is_running(&self) -> bool {
+        self.timeout().is_some()
+    }
+
+    /// Returns the duration and the name of the current state's timeout.
+    fn timeout(&self) -> Option<(Duration, &'static str)> {
+        Some(match self.state {
             State::Unknown => (SNIFF_TIME_MAX, "handshake timeout"),
             State::Head => (HEAD_TIME_MAX, "header timeout"),
             State::Body => (RESPONSE_TIME_MAX, "header timeout"),
@@ -126,8 +137,7 @@ impl Http1Timer {
             State::Streaming if !self.blocked => return None,
             State::Streaming => (WRITE_STALL_TIME_MAX, "write stalled"),
             State::Response { .. } => (RESPONSE_TIME_MAX, "write stalled"),
-        };
-        (now >= self.since + max).then_some(name)
+        })
     }
 
     fn enter(&mut self, state: State, now: Instant) {
