@@ -191,10 +191,8 @@ impl Reads {
                 open.connections.server(conn)?.blocked_position(call)
             });
         }
-        if open.calls.responding() == 0 {
-            return;
-        }
-        for call_key in open.calls.select(|state| matches!(state, CallState::Responding(_))) {
+        let responding: Vec<CallKey> = open.calls.responding().collect();
+        for call_key in responding {
             let server = open.connections.server(call_key.conn);
             let position = server.and_then(|server| server.blocked_position(call_key.call));
             let Some(CallState::Responding(response)) = open.calls.get_mut(call_key) else { continue };

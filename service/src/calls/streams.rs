@@ -10,22 +10,21 @@
 use std::time::Instant;
 
 use engine::error::ApiError;
-use engine::replica::message::LeaseTimes;
 use engine::replica::view::{ReadStore, StartupPhase};
-use engine::replica::{Fatal, ReadStart};
+use engine::replica::{Fatal, ReadStart, Replica};
 use net::grpc::{Code, Status};
 
 use crate::authn::{Authenticator, AuthnResult, Credentials};
 use crate::calls::lifecycle::OpenCalls;
-use crate::calls::table::{CallState, StreamAwaitingAuth, Wait};
+use crate::calls::table::{CallState, Calls, StreamAwaitingAuth, Wait};
 use crate::config::Config;
 use crate::connections::Transport;
 use crate::error::RpcError;
 use crate::ids::CallKey;
 use crate::route::Method;
 use crate::rpc::deferred::DeferredRequests;
-use crate::rpc::header::Header;
 use crate::rpc::lease::keep_alive::{KeepAlive, Next};
+use crate::rpc::lease::pipeline::{RenewalWait, WaitOutcome};
 use crate::rpc::lease::shorten_keep_alive;
 use crate::rpc::{StreamAction, replica_of, work};
 use crate::watch;
@@ -179,23 +178,20 @@ impl<S: ReadStore> StreamStep<'_, S> {
         StreamAction::Nothing
     }
 
-    /// Continues a stream whose wait has ended with `outcome`. A successful outcome has a value if it is the
-    /// leader's reply to a renewal.
+    /// Continues a stream whose wait has ended with `outcome`.
     pub(crate) fn resume(
         &mut self,
-        outcome: Result<Option<Option<LeaseTimes>>, ApiError>,
+        outcome: Result<(), ApiError>,
         server: &mut Transport,
     ) -> Result<(), Fatal> {
         let call_key = self.call_key;
         match (outcome, self.open.calls.get_mut(call_key)) {
             (Err(error), _) => self.open.apply(call_key, StreamAction::fail(error), server),
-            (Ok(reply), Some(CallState::KeepAlive(call))) => {
-                if let Some(response) = call.on_resumed(Header::current(self.store), reply) {
-                    self.open.apply(call_key, StreamAction::Message(response), server);
-                }
+            (Ok(()), Some(CallState::KeepAlive(call))) => {
+                call.on_resumed();
                 self.renew_queued(server)?;
             }
-            (Ok(_), state) => match self.store.status().startup {
+            (Ok(()), state) => match self.store.status().startup {
                 StartupPhase::Starting => {}
                 // The stream is refused when its first request arrives.
                 StartupPhase::Waiting if matches!(state, Some(CallState::AwaitingAuth(stream)) if stream.messages.is_empty()) =>
@@ -230,15 +226,30 @@ impl<S: ReadStore> StreamStep<'_, S> {
         Ok(())
     }
 
-    /// Answers the queued requests of a `LeaseKeepAlive` stream until one has to wait.
+    /// Continues a `LeaseKeepAlive` stream after the wait of its renewal `number` has ended with `outcome`.
+    pub(crate) fn resume_renewal(
+        &mut self,
+        number: u64,
+        outcome: WaitOutcome,
+        server: &mut Transport,
+    ) -> Result<(), Fatal> {
+        let StreamStep { now, call_key, .. } = *self;
+        let Some(CallState::KeepAlive(call)) = self.open.calls.get_mut(call_key) else { return Ok(()) };
+        let replica = replica_of(self.store).expect("renewals wait only on the replica thread");
+        match call.on_wait_ended(now, number, outcome, replica) {
+            Ok(None) => {}
+            Ok(Some(wait)) => begin_renewal_wait(now, call_key, wait, &mut self.open.calls, replica),
+            Err(error) => self.open.apply(call_key, StreamAction::fail(error), server),
+        }
+        self.renew_queued(server)
+    }
+
+    /// Answers the requests of a `LeaseKeepAlive` stream until one has to wait.
     fn renew_queued(&mut self, server: &mut Transport) -> Result<(), Fatal> {
         while let Some(CallState::KeepAlive(call)) = self.open.calls.get(self.call_key) {
-            let action = match call.has_requests() {
-                true => self.renew()?,
-                false if call.is_finished() => StreamAction::End(Status::OK),
-                false => StreamAction::Nothing,
-            };
+            let action = if call.is_finished() { StreamAction::End(Status::OK) } else { self.renew()? };
             if matches!(action, StreamAction::Nothing) {
+                self.open.charge(self.call_key, server);
                 break;
             }
             self.open.apply(self.call_key, action, server);
@@ -256,10 +267,11 @@ impl<S: ReadStore> StreamStep<'_, S> {
             Err(error) => return Ok(StreamAction::fail(error)),
         };
         loop {
+            let wait_count = calls.renewal_wait_count();
             let Some(CallState::KeepAlive(call)) = calls.get_mut(call_key) else {
                 unreachable!("{call_key:?} renews a lease, but is not a keep-alive call")
             };
-            let next = call.advance(now, replica, |credentials, lease, replica| {
+            let next = call.advance(now, wait_count, replica, |credentials, lease, replica| {
                 let caller =
                     self.authn.reauthenticate(now, Method::LeaseKeepAlive, credentials, config, replica);
                 if let Some(audited) = auditor.as_mut().and_then(|auditor| auditor.get(call_key)) {
@@ -270,28 +282,33 @@ impl<S: ReadStore> StreamStep<'_, S> {
             });
             *self.units = self.units.saturating_add(call.take_work());
             match next {
-                Next::Idle => {}
+                Next::Idle => return Ok(StreamAction::Nothing),
                 Next::Respond(response) => return Ok(StreamAction::Message(response)),
                 Next::Fail(error) => return Ok(StreamAction::fail(error)),
                 Next::Load(miss) => calls.wait(Wait::Resume(call_key), |id| replica.fetch(&miss, id))?,
-                Next::Wait(lease, blocker) => {
-                    calls.wait_if(call_key, |id| {
-                        replica.leases_mut().wait(now, lease, blocker, id);
-                        true
-                    });
-                }
+                Next::Wait(wait) => begin_renewal_wait(now, call_key, wait, calls, replica),
                 Next::ReadIndex => {
                     if !calls.wait_if(call_key, |id| replica.read_index(now, id) == ReadStart::Waiting)
                         && let Some(CallState::KeepAlive(call)) = calls.get_mut(call_key)
                     {
-                        call.on_resumed(Header::current(replica), None);
-                        continue;
+                        call.on_resumed();
                     }
                 }
             }
-            return Ok(StreamAction::Nothing);
         }
     }
+}
+
+/// Registers the wait of one renewal in the table of waits and with the replica.
+fn begin_renewal_wait(
+    now: Instant,
+    call_key: CallKey,
+    wait: RenewalWait,
+    calls: &mut Calls,
+    replica: &mut Replica,
+) {
+    let id = calls.begin_wait(Wait::Renewal(call_key, wait.number));
+    replica.leases_mut().wait(now, wait.lease, wait.blocker, id);
 }
 
 /// Buffers `message`, and ends its call if too many are waiting.

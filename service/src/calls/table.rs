@@ -130,12 +130,17 @@ pub(crate) enum Wait {
     Resume(CallKey),
     /// A watch stream handles its deferred requests. It may wait for data at the same time.
     WatchRequests(CallKey),
+    /// A `LeaseKeepAlive` stream continues its renewal with this number. Each of its renewals may have a wait.
+    Renewal(CallKey, u64),
 }
 
 impl Wait {
     /// Returns the call that is waiting.
     pub(crate) fn call_key(&self) -> CallKey {
-        let (Wait::Outcome(call_key, _) | Wait::Resume(call_key) | Wait::WatchRequests(call_key)) = self;
+        let (Wait::Outcome(call_key, _)
+        | Wait::Resume(call_key)
+        | Wait::WatchRequests(call_key)
+        | Wait::Renewal(call_key, _)) = self;
         *call_key
     }
 }
@@ -163,8 +168,10 @@ pub(crate) struct Calls {
     waits: SlotMap<Key, Wait>,
     /// The calls that have a [`Wait::Resume`]. It is kept only in builds with debug assertions.
     resuming: BTreeSet<(u64, u64)>,
-    /// Number of calls in [`CallState::Responding`]. The event loop reads it in every iteration.
-    responding: usize,
+    /// The number of waits that are a [`Wait::Renewal`].
+    renewal_wait_count: usize,
+    /// The calls in [`CallState::Responding`], which are regularly checked for stalled clients.
+    responding: BTreeSet<(u64, u64)>,
     /// The calls in [`CallState::AwaitingReclaim`], which are checked in every iteration.
     awaiting_reclaim: BTreeSet<(u64, u64)>,
     /// The waits that follow a cache miss.
@@ -179,7 +186,7 @@ impl Calls {
     /// Panics if the call already has a state.
     pub(crate) fn insert(&mut self, call_key: CallKey, state: CallState) {
         match state {
-            CallState::Responding(_) => self.responding += 1,
+            CallState::Responding(_) => drop(self.responding.insert(call_key.map_key())),
             CallState::AwaitingReclaim(_) => drop(self.awaiting_reclaim.insert(call_key.map_key())),
             _ => {}
         }
@@ -191,12 +198,12 @@ impl Calls {
     pub(crate) fn take(&mut self, call_key: CallKey) -> Option<CallState> {
         let state = self.states.remove(&call_key.map_key())?;
         match state {
-            CallState::Responding(_) => self.responding -= 1,
+            CallState::Responding(_) => drop(self.responding.remove(&call_key.map_key())),
             CallState::AwaitingReclaim(_) => drop(self.awaiting_reclaim.remove(&call_key.map_key())),
             _ => {}
         }
         debug_assert!(
-            self.responding + self.awaiting_reclaim.len() <= self.states.len(),
+            self.responding.len() + self.awaiting_reclaim.len() <= self.states.len(),
             "{call_key:?} is still counted"
         );
         Some(state)
@@ -229,9 +236,9 @@ impl Calls {
         counts
     }
 
-    /// Returns the number of streamed responses that are being sent.
-    pub(crate) fn responding(&self) -> usize {
-        self.responding
+    /// Returns the calls whose streamed responses are being sent.
+    pub(crate) fn responding(&self) -> impl ExactSizeIterator<Item = CallKey> {
+        self.responding.iter().copied().map(CallKey::from_map_key)
     }
 
     /// Returns the calls that wait for reclaim.
@@ -264,8 +271,10 @@ impl Calls {
         start(id).inspect_err(|_| drop(self.end_wait(id)))
     }
 
+    /// Registers `wait`, and returns the ID that identifies it to the replica.
     #[inline]
-    fn begin_wait(&mut self, wait: Wait) -> CallId {
+    pub(crate) fn begin_wait(&mut self, wait: Wait) -> CallId {
+        self.renewal_wait_count += usize::from(matches!(wait, Wait::Renewal(..)));
         if let Wait::Resume(call_key) = wait {
             // Otherwise a late event could continue a later stage of the call.
             debug_assert!(
@@ -316,6 +325,7 @@ impl Calls {
     /// Ends and returns the wait with this ID. Returns `None` if it has already ended.
     pub(crate) fn end_wait(&mut self, id: CallId) -> Option<Wait> {
         let wait = self.waits.remove(Key::from_u64(id.0))?;
+        self.renewal_wait_count -= usize::from(matches!(wait, Wait::Renewal(..)));
         if let Wait::Resume(call_key) = wait {
             debug_assert!(
                 self.resuming.remove(&call_key.map_key()),
@@ -329,8 +339,14 @@ impl Calls {
     /// Ends all waits, because their events will not come. Returns the calls that were waiting.
     pub(crate) fn end_all_waits(&mut self) -> Vec<CallKey> {
         self.resuming.clear();
+        self.renewal_wait_count = 0;
         self.loads = Loads::default();
         self.waits.drain().map(|(_, wait)| wait.call_key()).collect()
+    }
+
+    /// Returns the number of lease renewals that have a wait, including those whose calls have ended.
+    pub(crate) fn renewal_wait_count(&self) -> usize {
+        self.renewal_wait_count
     }
 
     /// Returns the number of waits.

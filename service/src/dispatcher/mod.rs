@@ -207,7 +207,7 @@ impl Dispatcher {
             states: self.open.calls.count_by_state(),
             waiting_calls: self.open.calls.wait_count(),
             ready_scans: self.reads.ready_count(),
-            streamed_responses: self.open.calls.responding(),
+            streamed_responses: self.open.calls.responding().len(),
             watchers: self.open.watches.counts().watchers,
             oldest_pin: self.reads.pins().oldest(),
         }

@@ -611,6 +611,16 @@ impl Dispatcher {
         let kind = match wait {
             Wait::Outcome(_, kind) => kind,
             Wait::Resume(_) => return self.resume_call(now, call_key, result.map(|_| lease_reply), store),
+            Wait::Renewal(_, number) => {
+                let outcome = result.map(|_| lease_reply);
+                return self.with_connection(call_key, |dispatcher, connection| {
+                    dispatcher.stream(now, call_key, store).resume_renewal(
+                        number,
+                        outcome,
+                        &mut connection.server,
+                    )
+                });
+            }
             Wait::WatchRequests(_) => {
                 return self.with_connection(call_key, |dispatcher, connection| {
                     dispatcher
@@ -676,7 +686,7 @@ impl Dispatcher {
             }
             Some(CallState::KeepAlive(_) | CallState::AwaitingAuth(_)) => {
                 return self.with_connection(call_key, |dispatcher, connection| {
-                    dispatcher.stream(now, call_key, store).resume(outcome, &mut connection.server)
+                    dispatcher.stream(now, call_key, store).resume(outcome.map(drop), &mut connection.server)
                 });
             }
             Some(_) => {}

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use engine::replica::Config;
-use engine::types::{Member, MemberId};
+use engine::replica::message::{LeaseBody, Message as PeerMessage};
+use engine::types::{LeaseId, Member, MemberId};
 use prost::Message;
 
 use super::WINDOW;
@@ -20,7 +21,9 @@ pub(crate) struct TestCluster {
     pub muted_member: Option<MemberId>,
     /// The IDs of two members between which all messages are dropped.
     pub broken_link: Option<[MemberId; 2]>,
-    held_messages: Vec<engine::replica::message::Message>,
+    /// The lease whose forwarded renewals are held back in `held_messages`.
+    pub delayed_lease: Option<LeaseId>,
+    held_messages: Vec<PeerMessage>,
 }
 
 impl TestCluster {
@@ -31,6 +34,7 @@ impl TestCluster {
             starved_member: None,
             muted_member: None,
             broken_link: None,
+            delayed_lease: None,
             held_messages: Vec::new(),
         }
     }
@@ -51,6 +55,11 @@ impl TestCluster {
         cluster
     }
 
+    /// Drops the messages that have been held back.
+    pub(crate) fn drop_held_messages(&mut self) {
+        self.held_messages.clear();
+    }
+
     /// Connects a client to the member at index `node`.
     pub(crate) fn connect(&mut self, node: usize) -> usize {
         self.nodes[node].connect(WINDOW)
@@ -68,9 +77,10 @@ impl TestCluster {
         let polled = |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
         self.held_messages.extend(self.nodes.iter_mut().flat_map(polled));
         self.held_messages.retain(|message| message.is_urgent() || Some(message.from()) != self.muted_member);
-        let passing = self
-            .held_messages
-            .extract_if(.., |message| message.is_urgent() || Some(message.to()) != self.starved_member);
+        let passing = self.held_messages.extract_if(.., |message| match message {
+            PeerMessage::Lease { body: LeaseBody::Request { id, .. }, .. } => Some(*id) != self.delayed_lease,
+            _ => message.is_urgent() || Some(message.to()) != self.starved_member,
+        });
         let messages: Vec<_> = passing.collect();
         if messages.is_empty() {
             return false;

@@ -35,6 +35,7 @@ mod memory;
 mod node;
 mod quota;
 mod read_cost;
+mod renewals;
 mod sharing;
 mod shedding;
 mod shutdown;

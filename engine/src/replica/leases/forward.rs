@@ -21,6 +21,7 @@ use crate::replica::event::EventQueue;
 use crate::replica::message::{LeaseBody, LeaseTimes, Outbox};
 use crate::replica::shared::SharedState;
 use crate::replica::{Caller, Config, Event, InternalCall};
+use crate::steps;
 use crate::types::LeaseId;
 
 /// Maximum number of peer requests that may wait on the leader. Further ones are dropped, and their senders
@@ -36,8 +37,12 @@ pub(super) struct LeaseForwarder {
     /// The local requests that wait for the leader's response, by request ID.
     forwarded: BTreeMap<u64, ForwardedRequest>,
     next_request_id: u64,
-    /// Whether a request has been added since the last call of [`LeaseForwarder::send_requests`].
-    has_new_request: bool,
+    /// The ID of the first request that [`LeaseForwarder::send_requests`] has not seen.
+    first_new_id: u64,
+    /// The leader that the last call of that method was given.
+    leader: Option<MemberId>,
+    /// The time before which none of the older requests is repeated or times out, unless the leader changes.
+    quiet_until: Option<Instant>,
     /// The peer requests that cannot be served yet, by the internal call that waits on their behalf.
     waiting: BTreeMap<Caller, PeerRequest>,
     /// The sender and request ID of each entry in `waiting`, to detect repeated requests.
@@ -88,7 +93,9 @@ impl LeaseForwarder {
             retry_interval: config.retry_interval(),
             forwarded: BTreeMap::new(),
             next_request_id: first_request_id,
-            has_new_request: false,
+            first_new_id: first_request_id,
+            leader: None,
+            quiet_until: None,
             waiting: BTreeMap::new(),
             waiting_ids: BTreeSet::new(),
             checks: BTreeMap::new(),
@@ -146,10 +153,11 @@ impl LeaseForwarder {
             ForwardedRequest { call, lease, renew, deadline: now + self.request_timeout, sent_at: None };
         self.forwarded.insert(self.next_request_id, request);
         self.next_request_id += 1;
-        self.has_new_request = true;
     }
 
     /// Sends the forwarded requests that are new or due for a retry, and fails those that have timed out.
+    ///
+    /// It runs in every iteration, so it visits the older requests only if one of them may be due.
     pub(super) fn send_requests(
         &mut self,
         now: Instant,
@@ -157,19 +165,22 @@ impl LeaseForwarder {
         outbox: &mut Outbox,
         events: &mut EventQueue,
     ) {
-        self.has_new_request = false;
-        if self.forwarded.is_empty() {
-            return;
+        if leader != self.leader || self.quiet_until.is_some_and(|until| now >= until) {
+            self.quiet_until = None;
         }
-        self.forwarded.retain(|&request_id, request| {
+        let first_id = if self.quiet_until.is_some() { self.first_new_id } else { 0 };
+        self.first_new_id = self.next_request_id;
+        self.leader = leader;
+        let ended = self.forwarded.extract_if(first_id.., |&request_id, request| {
+            steps::count();
             if leader == Some(self.local_id) {
                 events.push_back(Event::Resume { call: request.call });
-                return false;
+                return true;
             }
             if now >= request.deadline {
                 let error = if leader.is_none() { ApiError::NoLeader } else { ApiError::Timeout };
                 events.push_back(Event::Failed { call: request.call, error });
-                return false;
+                return true;
             }
             if let Some(leader) = leader
                 && request.sent_at.is_none_or(|at| now >= at + self.retry_interval)
@@ -181,13 +192,18 @@ impl LeaseForwarder {
                     LeaseBody::Request { id: request.lease, renew: request.renew },
                 );
             }
-            true
+            let retry_at = leader.and(request.sent_at).map(|at| at + self.retry_interval);
+            self.quiet_until =
+                [self.quiet_until, retry_at, Some(request.deadline)].into_iter().flatten().min();
+            false
         });
+        ended.for_each(drop);
     }
 
     /// Makes every forwarded request due to be sent to the new leader.
     pub(super) fn on_new_leader(&mut self) {
         self.forwarded.values_mut().for_each(|request| request.sent_at = None);
+        self.quiet_until = None;
     }
 
     /// Passes the leader's response to the call that waits for it.
@@ -296,7 +312,7 @@ impl LeaseForwarder {
     /// Returns whether a call waits to be resumed or a request to be sent. The next renewal of a stream is forwarded
     /// after the replica's steps of an iteration, so it needs another iteration.
     pub(super) fn has_work(&self) -> bool {
-        !self.ready.is_empty() || self.has_new_request
+        !self.ready.is_empty() || self.first_new_id < self.next_request_id
     }
 
     /// Returns the internal calls that have been woken. Each must be passed to [`LeaseForwarder::resume`].
@@ -412,6 +428,28 @@ mod tests {
         });
         assert_eq!(sent, [1, 0, 1, 0]);
         assert_eq!(take_outcomes(&mut events), [(client(1), Err(ApiError::Timeout))]);
+    }
+
+    #[test]
+    fn requests_in_flight_are_visited_only_when_one_is_due_or_the_leader_changes() {
+        let (clock, mut outbox, mut events) = (Clock::new(), Outbox::new(MemberId(1)), EventQueue::new());
+        let mut forwarder = LeaseForwarder::new(&config(), 1);
+        for (millis, leader, added, visited, sent) in [
+            (0, None, 100, 100, 0),
+            (600, None, 0, 0, 0),
+            (1000, Some(2), 0, 100, 100),
+            (1100, Some(2), 1, 1, 1),
+            (1499, Some(2), 0, 0, 0),
+            (1500, Some(2), 0, 101, 100),
+            (1600, Some(2), 0, 101, 1),
+        ] {
+            let now = clock.at(millis);
+            (0..added).for_each(|_| forwarder.forward(now, client(1), LeaseId(7), true));
+            let steps = steps::measure(|| {
+                forwarder.send_requests(now, leader.map(MemberId), &mut outbox, &mut events)
+            });
+            assert_eq!((steps, take_messages(&mut outbox).len()), (visited, sent), "at {millis} ms");
+        }
     }
 
     /// A follower may have acknowledged the revocation already.

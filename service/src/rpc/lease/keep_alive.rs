@@ -1,23 +1,18 @@
 //! The `LeaseKeepAlive` stream, which sends one response per request, in request order.
 //!
-//! The leader renews a lease as soon as the request arrives, and responds when a quorum has confirmed its leadership.
-//! Clients renew all their leases on one stream, so these waits overlap.
-//!
-//! A renewal is *blocked* if the lease has expired and is being revoked, if its lease checkpoint must be cleared
-//! first, or if another member is the leader. As in etcd, it then delays the later requests of the same stream, but not
-//! those of other streams.
+//! A request waits in the stream's queue until its caller has been authorized and the stream's
+//! [pipeline](super::pipeline) has room. The pipeline then renews the lease.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use engine::auth::permission::Access;
 use engine::error::ApiError;
-use engine::lease::lessor::{LeaderRound, Renewal, RenewalBlocker};
 use engine::mvcc::CacheMiss;
-use engine::replica::message::LeaseTimes;
-use engine::replica::{Confirmation, Replica};
+use engine::replica::Replica;
 use engine::types::LeaseId;
 
+use super::pipeline::{PipelineStep, RenewalPipeline, RenewalWait, WaitOutcome};
 use super::{decode_keep_alive, encode_keep_alive};
 use crate::authn::{Caller, Credentials};
 use crate::error::RpcError;
@@ -26,22 +21,22 @@ use crate::rpc::header::Header;
 /// Maximum number of unanswered requests on one stream. A further request ends the call with a timeout error.
 const QUEUED_REQUESTS_MAX: usize = 1 << 16;
 
-/// The capacity that the first request gives a queue. The fixed cost of a stream covers it.
+/// The capacity that the first request gives the queue. The fixed cost of a stream covers it.
 const QUEUE_CAPACITY_FREE: usize = 4;
 
 /// The state of one `LeaseKeepAlive` stream.
 #[derive(Debug, Default)]
 pub(crate) struct KeepAlive {
     credentials: Credentials,
-    /// The oldest unanswered requests, whose leases have been renewed for the given TTL in seconds.
-    unconfirmed: VecDeque<(LeaseId, i64, LeaderRound)>,
+    /// The oldest unanswered requests.
+    pipeline: RenewalPipeline,
     /// The leases of the other unanswered requests, oldest first.
     queue: VecDeque<LeaseId>,
-    /// Whether the first request of `queue` is blocked, and has to be tried again when it is the oldest.
-    is_blocked: bool,
+    /// The error of a denied first request of `queue`. It ends the call when the older requests have been answered.
+    denial: Option<ApiError>,
     /// Whether the first request of `queue` has had a read index.
     is_current: bool,
-    /// Whether the oldest request waits for the replica.
+    /// Whether the permission check of the first request of `queue` waits for the replica.
     is_waiting: bool,
     /// Whether the client has sent its last request.
     half_closed: bool,
@@ -49,7 +44,7 @@ pub(crate) struct KeepAlive {
     work_units: u32,
 }
 
-/// The next step of a stream. After `Wait`, `Load` and `ReadIndex`, the caller reports the end of the wait with
+/// The next step of a stream. After `Load` and `ReadIndex`, the caller reports the end of the wait with
 /// [`KeepAlive::on_resumed`].
 #[derive(Debug)]
 pub(crate) enum Next {
@@ -59,11 +54,11 @@ pub(crate) enum Next {
     Respond(Vec<u8>),
     /// The call fails.
     Fail(RpcError),
-    /// The oldest request, which is for this lease, must wait.
-    Wait(LeaseId, RenewalBlocker),
-    /// The permission check of the oldest request needs this data.
+    /// A renewal must wait. The caller reports the end of the wait with [`KeepAlive::on_wait_ended`].
+    Wait(RenewalWait),
+    /// A permission check needs this data.
     Load(CacheMiss),
-    /// The permission check of the oldest request needs a read index.
+    /// A permission check needs a read index.
     ReadIndex,
 }
 
@@ -74,10 +69,8 @@ impl KeepAlive {
 
     /// Returns the bytes used by the credentials and the unanswered requests.
     pub(crate) fn retained_bytes(&self) -> usize {
-        fn bytes_of<T>(queue: &VecDeque<T>) -> usize {
-            queue.capacity().saturating_sub(QUEUE_CAPACITY_FREE) * size_of::<T>()
-        }
-        self.credentials.memory_bytes() + bytes_of(&self.unconfirmed) + bytes_of(&self.queue)
+        let queue_bytes = self.queue.capacity().saturating_sub(QUEUE_CAPACITY_FREE) * size_of::<LeaseId>();
+        self.credentials.memory_bytes() + self.pipeline.retained_bytes() + queue_bytes
     }
 
     /// Returns the units of work that permission checks have taken since the previous call.
@@ -88,7 +81,7 @@ impl KeepAlive {
     /// Queues a request.
     pub(crate) fn push(&mut self, message: &[u8]) -> Result<(), RpcError> {
         let id = decode_keep_alive(message).map_err(|error| RpcError::malformed_stream_message(&error))?;
-        if self.unconfirmed.len() + self.queue.len() == QUEUED_REQUESTS_MAX {
+        if self.pipeline.len() + self.queue.len() == QUEUED_REQUESTS_MAX {
             return Err(ApiError::Timeout.into());
         }
         self.queue.push_back(id);
@@ -100,124 +93,101 @@ impl KeepAlive {
         self.half_closed = true;
     }
 
-    /// Returns whether any request is unanswered.
-    pub(crate) fn has_requests(&self) -> bool {
-        !self.unconfirmed.is_empty() || !self.queue.is_empty()
-    }
-
     /// Returns whether the client has sent its last request and all requests have been answered.
     pub(crate) fn is_finished(&self) -> bool {
-        self.half_closed && !self.has_requests()
+        self.half_closed && self.pipeline.is_empty() && self.queue.is_empty()
     }
 
-    /// Renews the leases of as many requests as possible, and returns the next step for the oldest request.
+    /// Returns the next step. `wait_count` is the number of waits that the renewals of all streams have.
     ///
     /// `authenticate` determines the caller of a renewal. The caller needs write access to every key of the lease.
     pub(crate) fn advance(
         &mut self,
         now: Instant,
+        wait_count: usize,
         replica: &mut Replica,
         mut authenticate: impl FnMut(&Credentials, LeaseId, &Replica) -> Result<Caller, ApiError>,
     ) -> Next {
-        if !self.is_waiting
-            && let Some(response) = self.poll_confirmed(replica)
-        {
-            return Next::Respond(response);
-        }
-        let mut next = Next::Idle;
-        while let Some(&id) = self.queue.front()
-            && (!self.is_blocked || (self.unconfirmed.is_empty() && !self.is_waiting))
-        {
+        loop {
+            match self.pipeline.poll(now, replica) {
+                Some(PipelineStep::Respond(id, ttl)) => {
+                    return Next::Respond(encode_keep_alive(Header::current(replica), id, ttl));
+                }
+                Some(PipelineStep::Wait(wait)) => return Next::Wait(wait),
+                Some(PipelineStep::Repeat(leases)) => {
+                    leases.into_iter().rev().for_each(|id| self.queue.push_front(id));
+                    self.denial = None;
+                }
+                None => {}
+            }
+            if let Some(error) = self.denial {
+                return if self.pipeline.is_empty() { Next::Fail(error.into()) } else { Next::Idle };
+            }
+            let Some(&id) = self.queue.front() else { return Next::Idle };
+            if self.is_waiting || !self.pipeline.has_room(wait_count) {
+                return Next::Idle;
+            }
             let caller = authenticate(&self.credentials, id, replica);
-            let Err(step) = self.renew(now, id, caller, replica) else { continue };
-            self.is_blocked = true;
-            next = step;
-            break;
-        }
-        if self.is_waiting {
-            return Next::Idle;
-        }
-        if let Some(&(id, _, round)) = self.unconfirmed.front() {
-            next = Next::Wait(id, RenewalBlocker::Confirmation(round));
-        }
-        match next {
-            Next::Respond(_) => self.pop_request(),
-            Next::ReadIndex => (self.is_waiting, self.is_current) = (true, true),
-            Next::Wait(..) | Next::Load(_) => self.is_waiting = true,
-            Next::Idle | Next::Fail(_) => {}
-        }
-        next
-    }
-
-    /// Returns the response to the oldest request if its renewal has been confirmed. If the member has lost its
-    /// leadership instead, all unconfirmed renewals are queued again.
-    fn poll_confirmed(&mut self, replica: &mut Replica) -> Option<Vec<u8>> {
-        let &(id, ttl, round) = self.unconfirmed.front()?;
-        match replica.leases_mut().confirmation(round) {
-            Confirmation::Pending => None,
-            Confirmation::Confirmed => {
-                self.unconfirmed.pop_front();
-                Some(encode_keep_alive(Header::current(replica), id, ttl))
-            }
-            Confirmation::Lost => {
-                self.unconfirmed.drain(..).rev().for_each(|(id, ..)| self.queue.push_front(id));
-                None
+            if let Some(wait) = self.start(now, id, caller, replica) {
+                return wait;
             }
         }
     }
 
-    /// Moves the first request of the queue, which is for the lease `id`, to the unconfirmed ones. Otherwise returns
-    /// its next step, which may be taken only when it is the oldest request.
-    fn renew(
+    /// Checks the permission for the first request of the queue, which is for the lease `id`, and moves it to the
+    /// pipeline if it is allowed. Returns the wait that the check or the renewal needs.
+    fn start(
         &mut self,
         now: Instant,
         id: LeaseId,
         caller: Result<Caller, ApiError>,
         replica: &mut Replica,
-    ) -> Result<(), Next> {
-        let allowed = match caller {
-            Ok(caller) if replica.auth().enabled => caller
-                .authorize_lease(Access::Write, id, replica, &mut self.work_units)
-                .map_err(Next::Load)?,
-            caller => caller.map(drop),
-        };
-        if !self.is_current && (allowed.is_err() || replica.status().is_auth_changing) {
-            if allowed.is_ok() {
-                // Only the response waits, because the lease could expire in the meantime.
-                replica.leases_mut().renew(now, id);
+    ) -> Option<Next> {
+        let checked = match caller {
+            Ok(caller) if replica.auth().enabled => {
+                caller.authorize_lease(Access::Write, id, replica, &mut self.work_units)
             }
-            return Err(Next::ReadIndex);
+            caller => Ok(caller.map(drop)),
+        };
+        match checked {
+            Err(miss) => {
+                self.is_waiting = true;
+                Some(Next::Load(miss))
+            }
+            Ok(allowed) if !self.is_current && (allowed.is_err() || replica.status().is_auth_changing) => {
+                if allowed.is_ok() {
+                    // Only the response waits, because the lease could expire in the meantime.
+                    replica.leases_mut().renew(now, id);
+                }
+                self.is_waiting = true;
+                self.is_current = true;
+                Some(Next::ReadIndex)
+            }
+            Ok(Err(error)) => {
+                self.denial = Some(error);
+                None
+            }
+            Ok(Ok(())) => {
+                self.queue.pop_front();
+                self.is_current = false;
+                self.pipeline.start(now, id, replica).map(Next::Wait)
+            }
         }
-        allowed.map_err(|error| Next::Fail(error.into()))?;
-        let ttl = match replica.leases_mut().renew(now, id) {
-            Renewal::Unconfirmed(ttl, round) => {
-                self.pop_request();
-                self.unconfirmed.push_back((id, ttl, round));
-                return Ok(());
-            }
-            Renewal::Blocked(blocker) => return Err(Next::Wait(id, blocker)),
-            Renewal::Renewed(ttl) => ttl,
-            Renewal::NotFound => 0,
-        };
-        Err(Next::Respond(encode_keep_alive(Header::current(replica), id, ttl)))
     }
 
-    fn pop_request(&mut self) {
-        self.queue.pop_front();
-        (self.is_blocked, self.is_current) = (false, false);
-    }
-
-    /// Ends the wait of the oldest request. If the leader has answered it with `reply`, in which `None` means that the
-    /// lease does not exist, this returns the response.
-    pub(crate) fn on_resumed(
-        &mut self,
-        header: Header,
-        reply: Option<Option<LeaseTimes>>,
-    ) -> Option<Vec<u8>> {
+    /// Ends the wait of a permission check.
+    pub(crate) fn on_resumed(&mut self) {
         self.is_waiting = false;
-        let ttl = reply?.map_or(0, |times| times.granted_ttl);
-        let id = *self.queue.front().expect("the answered renewal is at the front of the queue");
-        self.pop_request();
-        Some(encode_keep_alive(header, id, ttl))
+    }
+
+    /// Ends the wait of a renewal; see [`RenewalPipeline::on_wait_ended`].
+    pub(crate) fn on_wait_ended(
+        &mut self,
+        now: Instant,
+        number: u64,
+        outcome: WaitOutcome,
+        replica: &mut Replica,
+    ) -> Result<Option<RenewalWait>, ApiError> {
+        self.pipeline.on_wait_ended(now, number, outcome, replica)
     }
 }

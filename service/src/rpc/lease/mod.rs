@@ -8,6 +8,7 @@
 //! requests use the prost types.
 
 pub mod keep_alive;
+pub(crate) mod pipeline;
 pub mod scans;
 
 use std::borrow::Cow;

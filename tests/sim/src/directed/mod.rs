@@ -10,6 +10,7 @@
 pub mod elections;
 pub mod leases;
 pub mod membership;
+pub mod renewals;
 pub mod replication;
 pub mod script;
 pub mod shortcuts;
@@ -36,6 +37,8 @@ pub const SCENARIOS: &[Scenario] = &[
     leases::EXPIRY_DURING_TRANSFER,
     leases::DEADLINE_OF_OLD_LEADER,
     leases::RENEWAL_AT_OLD_LEADER,
+    renewals::PIPELINED_RENEWALS,
+    renewals::EXPIRY_BEHIND_RENEWAL,
     membership::LEADER_WITH_LEARNER,
     membership::LEADER_WITH_REMOVED_MEMBER,
     membership::TWO_REMOVALS,
