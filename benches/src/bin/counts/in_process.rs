@@ -9,10 +9,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
 use engine::types::MemberId;
 use load::{INDEXED_HEADER_BLOCK, first_header_block};
 use net::{grpc, h2};
+use service::forward::{RequestBatch, ResponseBatch};
 use service::rpc::request_key;
 use service::version::EtcdVersion;
 use service::{ClientMemory, ConnId, ConnKind, Dispatcher};
@@ -37,7 +39,7 @@ pub(crate) struct Usage {
 
 /// Fills a store, serves the batches of `request`, and returns their cost.
 pub(crate) fn measure(request: Request) -> Result<Usage, Box<dyn Error>> {
-    let mut member = Member::open();
+    let mut member = Member::open(false);
     let mut client = Client::connect(&mut member, Request::Put)?;
     for _ in 0..KEYS / 100 {
         client.exchange(&mut member, 100)?;
@@ -83,7 +85,20 @@ impl Disk for CountingDisk {
     }
 }
 
-struct Member {
+/// The state of a frontend thread, whose iterations alternate with those of the replica thread.
+struct Frontend {
+    dispatcher: Dispatcher,
+    view: ReadView,
+    /// The ID of the frontend thread in the replica thread's dispatcher.
+    conn: ConnId,
+    requests: RequestBatch,
+    responses: ResponseBatch,
+}
+
+/// The member, with its disk and its clock.
+pub(crate) struct Member {
+    /// The frontend thread that serves all clients, if there is one.
+    frontend: Option<Frontend>,
     replica: Replica,
     dispatcher: Dispatcher,
     disk: CountingDisk,
@@ -93,7 +108,7 @@ struct Member {
 }
 
 impl Member {
-    fn open() -> Member {
+    pub(crate) fn open(has_frontend: bool) -> Member {
         let mut config = replica::Config::new(1, MemberId(1), 1);
         // Small files and tables keep the start short, and the puts that are counted span several checkpoints.
         config.reserve_bytes = 0;
@@ -104,27 +119,72 @@ impl Member {
         (config.wal.segment_bytes_first, config.wal.segment_bytes) = (segment_bytes, segment_bytes);
         config.wal.preallocated_bytes_min = 0;
         let (mut disk, now) = (CountingDisk::default(), Instant::now());
-        let replica = open::open(config, &mut disk, None, 1 << 40, now).expect(NO_FAILURE).replica;
-        let dispatcher = Dispatcher::new(service::Config {
-            grpc: grpc::Config {
-                http: h2::Config::default(),
-                message_len_max: 2 << 20,
-                route: service::route::lookup,
-            },
-            txn_ops_max: 128,
-            range_chunk_bytes: 1 << 20,
-            etcd_version: EtcdVersion::NEWEST,
-            quota_bytes: 2 << 30,
-            clock: service::WallClock { at: now, unix_seconds: 0 },
-            watch: engine::watch::Config::default(),
-            input_units: service::Config::INPUT_UNITS,
-            no_leader_timeout: Duration::from_secs(3),
-            client_cert_auth: false,
-            client_memory: Arc::new(ClientMemory::new(512 << 20)),
-            jwt: None,
+        let mut replica = open::open(config, &mut disk, None, 1 << 40, now).expect(NO_FAILURE).replica;
+        let client_memory = Arc::new(ClientMemory::new(512 << 20));
+        let new_dispatcher = || {
+            let dispatcher = Dispatcher::new(service::Config {
+                grpc: grpc::Config {
+                    http: h2::Config::default(),
+                    message_len_max: 2 << 20,
+                    route: service::route::lookup,
+                },
+                txn_ops_max: 128,
+                range_chunk_bytes: 1 << 20,
+                etcd_version: EtcdVersion::NEWEST,
+                quota_bytes: 2 << 30,
+                clock: service::WallClock { at: now, unix_seconds: 0 },
+                watch: engine::watch::Config::default(),
+                input_units: service::Config::INPUT_UNITS,
+                no_leader_timeout: Duration::from_secs(3),
+                client_cert_auth: false,
+                client_memory: Arc::clone(&client_memory),
+                jwt: None,
+            });
+            dispatcher.connections().call_stats().usage.enable(request_key::find, 2);
+            dispatcher
+        };
+        let mut dispatcher = new_dispatcher();
+        let frontend = has_frontend.then(|| {
+            let conn = dispatcher.connections_mut().accept_frontend();
+            let view = replica.add_read_view().expect(NO_FAILURE).expect("no entry is being applied");
+            let mut dispatcher = new_dispatcher();
+            dispatcher.start_forwarding();
+            Frontend {
+                dispatcher,
+                view,
+                conn,
+                requests: RequestBatch::default(),
+                responses: ResponseBatch::default(),
+            }
         });
-        dispatcher.connections().call_stats().usage.enable(request_key::find, 2);
-        Member { replica, dispatcher, disk, now, allocations: None }
+        Member { frontend, replica, dispatcher, disk, now, allocations: None }
+    }
+
+    /// Starts or stops counting.
+    pub(crate) fn set_counting(&mut self, is_counting: bool) {
+        self.allocations = is_counting.then_some(0);
+    }
+
+    /// Advances the clock by `time`, and runs the timers.
+    pub(crate) fn advance_time(&mut self, time: Duration) {
+        self.now += time;
+        self.count(|Member { frontend, replica, dispatcher, now, .. }| {
+            replica.handle_timeout(*now);
+            dispatcher.handle_local_timeouts(*now);
+            // The replica thread asks for this whenever a compaction awaits reclaim.
+            dispatcher.oldest_pin(*now);
+            if let Some(Frontend { dispatcher, view, .. }) = frontend {
+                dispatcher.handle_local_timeouts(*now);
+                dispatcher.next_tick(*now, &view.pin());
+            }
+        });
+    }
+
+    /// Accepts a connection on the thread that serves the clients.
+    pub(crate) fn accept(&mut self) -> ConnId {
+        let dispatcher =
+            self.frontend.as_mut().map_or(&mut self.dispatcher, |frontend| &mut frontend.dispatcher);
+        dispatcher.connections_mut().accept(self.now, ConnKind::Grpc, None)
     }
 
     /// Runs `work`, and counts its instructions and allocations unless the store is still being prepared.
@@ -140,12 +200,16 @@ impl Member {
     /// Delivers `input` on `conn`, runs the event loop until it is idle, and returns the connection's output.
     fn serve(&mut self, conn: ConnId, mut input: &[u8]) -> Vec<u8> {
         let mut output = Vec::with_capacity(OUTPUT_BYTES);
-        self.count(|Member { dispatcher, replica, now, .. }| {
-            dispatcher
-                .handle_input(*now, conn, &mut input, replica)
-                .expect(NO_FAILURE)
-                .expect("the input is valid");
+        self.count(|Member { frontend, dispatcher, replica, now, .. }| {
+            let outcome = match frontend {
+                None => dispatcher.handle_input(*now, conn, &mut input, replica),
+                Some(Frontend { dispatcher, view, .. }) => {
+                    dispatcher.handle_input(*now, conn, &mut input, &mut view.pin())
+                }
+            };
+            outcome.expect(NO_FAILURE).expect("the input is valid");
         });
+        assert!(input.is_empty(), "{} bytes of input exceed the client's share of an iteration", input.len());
         loop {
             let len = output.len();
             let wakeup = self.count(|member| member.iterate(&mut output));
@@ -160,24 +224,30 @@ impl Member {
         }
     }
 
-    /// Runs one iteration of the event loop.
+    /// Runs one iteration of each event loop.
     fn iterate(&mut self, output: &mut Vec<u8>) -> Wakeup {
-        self.dispatcher.advance_replica(self.now, &mut self.replica).expect(NO_FAILURE);
-        self.dispatcher.serve_replica(self.now, &mut self.replica).expect(NO_FAILURE);
-        self.flush(output);
-        self.dispatcher.run_streams(&mut self.replica).expect(NO_FAILURE);
-        self.flush(output);
-        self.dispatcher.finish_replica_iteration(&mut self.replica)
-    }
+        let Member { frontend, replica, dispatcher, .. } = self;
+        let now = self.now;
+        dispatcher.advance_replica(now, replica).expect(NO_FAILURE);
+        dispatcher.serve_replica(now, replica).expect(NO_FAILURE);
+        send_output(now, dispatcher, replica, output);
+        let mut wakeup = dispatcher.finish_replica_iteration(replica);
+        let Some(frontend) = frontend else { return wakeup };
 
-    fn flush(&mut self, output: &mut Vec<u8>) {
-        while let Some(conn) = self.dispatcher.connections_mut().poll_dirty() {
-            while let bytes @ [_, ..] = self.dispatcher.output(conn, &mut self.replica).expect(NO_FAILURE) {
-                output.extend_from_slice(bytes);
-                let len = bytes.len();
-                self.dispatcher.connections_mut().consume_output(self.now, conn, len);
-            }
+        while dispatcher.connections_mut().poll_responses(frontend.conn, &mut frontend.responses) {
+            frontend.dispatcher.handle_responses(now, &mut frontend.responses);
         }
+        frontend.dispatcher.serve_view(now, &mut frontend.view).expect(NO_FAILURE);
+        send_output(now, &mut frontend.dispatcher, &mut frontend.view.pin(), output);
+        if !frontend.requests.is_empty() || frontend.dispatcher.poll_requests(&mut frontend.requests) {
+            dispatcher
+                .handle_requests(now, frontend.conn, &mut frontend.requests, replica)
+                .expect(NO_FAILURE);
+            wakeup = Wakeup::Now;
+        }
+        wakeup
+            .min(frontend.dispatcher.finish_view_iteration(now, &mut frontend.view))
+            .or_now(frontend.view.flush_requests())
     }
 
     /// Completes the replica's disk operations and background jobs. Returns whether there were any.
@@ -201,17 +271,34 @@ impl Member {
     }
 }
 
+/// Appends the small responses of `dispatcher` to `output`, and then the streamed ones.
+fn send_output(now: Instant, dispatcher: &mut Dispatcher, store: &mut impl ReadStore, output: &mut Vec<u8>) {
+    flush(now, dispatcher, store, output);
+    dispatcher.run_streams(store).expect(NO_FAILURE);
+    flush(now, dispatcher, store, output);
+}
+
+fn flush(now: Instant, dispatcher: &mut Dispatcher, store: &mut impl ReadStore, output: &mut Vec<u8>) {
+    while let Some(conn) = dispatcher.connections_mut().poll_dirty() {
+        while let bytes @ [_, ..] = dispatcher.output(conn, store).expect(NO_FAILURE) {
+            output.extend_from_slice(bytes);
+            let len = bytes.len();
+            dispatcher.connections_mut().consume_output(now, conn, len);
+        }
+    }
+}
+
 /// The client side of a connection that sends one kind of request, with the load generator's headers.
-struct Client {
+pub(crate) struct Client {
     conn: ConnId,
-    http2: test_client::Client,
+    pub http2: test_client::Client,
     request: Request,
     sent: u64,
 }
 
 impl Client {
-    fn connect(member: &mut Member, request: Request) -> io::Result<Client> {
-        let conn = member.dispatcher.connections_mut().accept(member.now, ConnKind::Grpc, None);
+    pub(crate) fn connect(member: &mut Member, request: Request) -> io::Result<Client> {
+        let conn = member.accept();
         let settings = [(setting::HEADER_TABLE_SIZE, 0), (setting::INITIAL_WINDOW_SIZE, 1 << 30)];
         let mut client = Client { conn, http2: test_client::Client::new(&settings), request, sent: 0 };
         client.http2.grant(0, 1 << 30);
@@ -221,13 +308,14 @@ impl Client {
         Ok(client)
     }
 
-    fn round_trip(&mut self, member: &mut Member) -> io::Result<()> {
+    /// Sends the client's output, and handles all that the member sends back.
+    pub(crate) fn round_trip(&mut self, member: &mut Member) -> io::Result<()> {
         let output = member.serve(self.conn, &std::mem::take(&mut self.http2.output));
         frame::split(&output).try_for_each(|frame| self.http2.handle_frame(&frame))
     }
 
     /// Sends `count` requests at once, and checks that all of them succeed.
-    fn exchange(&mut self, member: &mut Member, count: u64) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn exchange(&mut self, member: &mut Member, count: u64) -> Result<(), Box<dyn Error>> {
         for number in self.sent..self.sent + count {
             let stream = match number {
                 0 => self.http2.open(&first_header_block(self.request.path())),

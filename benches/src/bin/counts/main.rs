@@ -3,10 +3,12 @@
 //! For a put, a get and a list, it counts instructions, allocations, bytes written and system calls, and
 //! compares them with [`CEILINGS`]. The first three come from a member that runs in this process on fixed
 //! input (`in_process`), and the system calls from a real server (`system_calls`). For an update in a cluster of three
-//! real members, it counts allocations and copied bytes (`update`).
+//! real members, it counts allocations and copied bytes (`update`). It also checks that idle clients add nothing to a
+//! request (`idle`).
 //!
 //! This is a program of its own because `allocation_counter` replaces the global allocator.
 
+mod idle;
 mod in_process;
 mod instructions;
 mod request;
@@ -45,6 +47,11 @@ const UPDATE_COLUMNS: [&str; 2] = ["allocations", "copies of the value"];
 /// the `dev` profile, in which each iteration of an event loop also moves some large structures.
 const UPDATE_CEILINGS: [(usize, [f64; 2]); 2] = [(1, [140.0, 86.0]), (64, [44.0, 31.5])];
 
+/// The highest accepted number of instructions that one idle item adds to a put, a get and a second of timers.
+///
+/// It leaves room for lookups in deeper trees, but not for a visit to each item.
+const IDLE_CEILING: f64 = 15.0;
+
 /// Prints the instructions, allocations, bytes written and system calls of a put, a get and a list, and the allocations
 /// and copies of an update. Fails if one of them exceeds its ceiling. Requires valgrind, strace, a C compiler and a build
 /// of the server.
@@ -54,12 +61,19 @@ struct Args {
     /// Only serve requests of this kind in this process. The program runs itself with this flag under callgrind
     #[arg(long, value_name = "REQUEST")]
     serve: Option<Request>,
+
+    /// Only serve requests beside idle clients in this process, with or without a frontend thread
+    #[arg(long, value_name = "HAS_FRONTEND")]
+    serve_beside_idle: Option<bool>,
 }
 
 fn main() -> ExitCode {
-    let result = match Args::parse().serve {
-        Some(request) => in_process::measure(request).map(drop),
-        None => check(),
+    let result = match Args::parse() {
+        Args { serve: Some(request), .. } => {
+            in_process::measure(request).map(|_| instructions::end_section())
+        }
+        Args { serve_beside_idle: Some(has_frontend), .. } => idle::serve(has_frontend),
+        _ => check(),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -76,7 +90,7 @@ fn check() -> Result<(), Box<dyn Error>> {
     let mut exceeded = 0;
     println!("{:20}{:24}{:>12}{:>12}", "request", "count", "measured", "ceiling");
     let mut report = |request: &str, column: &str, count: f64, ceiling: f64| {
-        let applies = column != COLUMNS[0] || cfg!(target_arch = "x86_64");
+        let applies = !column.starts_with("instructions") || cfg!(target_arch = "x86_64");
         let is_exceeded = applies && count > ceiling;
         exceeded += usize::from(is_exceeded);
         let verdict = if is_exceeded { "  EXCEEDED" } else { "" };
@@ -99,6 +113,11 @@ fn check() -> Result<(), Box<dyn Error>> {
         ];
         for ((column, count), ceiling) in COLUMNS.into_iter().zip(counts).zip(ceilings) {
             report(&request.name(), column, count, ceiling);
+        }
+    }
+    for (has_frontend, column) in [(false, "instructions"), (true, "instructions, frontend")] {
+        for ((_, name), count) in idle::KINDS.into_iter().zip(idle::measure(has_frontend)?) {
+            report(name, column, count, IDLE_CEILING);
         }
     }
     if exceeded > 0 {
