@@ -44,7 +44,7 @@ pub(crate) struct RenewalWait {
     pub blocker: RenewalBlocker,
 }
 
-/// What happens next to the oldest renewal of a pipeline.
+/// The next step for the oldest renewal of a pipeline.
 #[derive(Debug)]
 pub(super) enum PipelineStep {
     /// The renewal has left the pipeline with this TTL in seconds, which is 0 if the lease does not exist.
