@@ -5,6 +5,7 @@
 //! missed. `benches/README.md` lists the targets.
 
 mod catch_up;
+mod distant_renewals;
 mod go_program;
 mod interference;
 mod large_store;
@@ -16,6 +17,7 @@ mod round_trips;
 mod selection;
 mod side_by_side;
 mod switch_outage;
+mod whole_stores;
 mod write_gap;
 
 use std::net::SocketAddr;
@@ -53,15 +55,21 @@ struct Args {
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
 
-    /// For outages, switch-outage and neighbours: the file for a copy of the table [default: NAME.md in the test data
-    /// directory]
+    /// For the measurements that print a table: the file for a copy of it [default: NAME.md in the test data directory]
     #[arg(long, value_name = "FILE")]
     table: Option<PathBuf>,
 
-    /// For round-trips, catch-up, log-memory and slow-link: the sizes, rates and durations, in percent of
+    /// For whole-stores, round-trips, catch-up, log-memory and slow-link: the sizes, rates and durations, in percent of
     /// those for which the targets are set
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     size_percent: u64,
+
+    /// For switch-outage and whole-stores: the number of times that each operation is measured
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+
+    #[command(flatten)]
+    whole_stores: whole_stores::Options,
 
     #[command(flatten)]
     large_store: large_store::Options,
@@ -104,8 +112,12 @@ enum Measurement {
     Outages,
     /// The pause in writes during a switch from etcd, and during a rollback (needs etcd)
     SwitchOutage,
+    /// A restore, a switch from etcd and a new member, against an older Kontiki (needs etcd and --baseline)
+    WholeStores,
     /// The network round trips per request, with 40 ms between members (needs etcd)
     RoundTrips,
+    /// The lease renewals of one stream through a follower, with 20 ms between members (needs etcd)
+    DistantRenewals,
     /// The return of a member to a busy cluster over a limited link (needs etcd)
     CatchUp,
     /// The memory of a cluster member after many small puts, against a single member's (needs etcd)
@@ -133,9 +145,18 @@ impl Measurement {
             }
             Measurement::SwitchOutage => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("switch-outage.md"));
-                switch_outage::run(binary, &args.switch_outage, &table, report)
+                switch_outage::run(binary, &args.switch_outage, args.rounds, &table, report)
+            }
+            Measurement::WholeStores => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("whole-stores.md"));
+                let Args { whole_stores, selection, rounds, size_percent, .. } = args;
+                whole_stores::run(binary, whole_stores, selection, *rounds, *size_percent, &table, report)
             }
             Measurement::RoundTrips => round_trips::run(binary, args.size_percent, report),
+            Measurement::DistantRenewals => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("distant-renewals.md"));
+                distant_renewals::run(binary, &table, report)
+            }
             Measurement::CatchUp => catch_up::under_writes(binary, args.size_percent, report),
             Measurement::LogMemory => catch_up::log_memory(binary, args.size_percent, report),
             Measurement::SlowLink => catch_up::slow_link(binary, args.size_percent, report),

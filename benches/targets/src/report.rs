@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::process::Command;
+use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::Result;
@@ -55,6 +56,11 @@ impl Report {
         }
         self.problems.is_empty()
     }
+}
+
+/// Formats `times` for a cell of a table.
+pub(crate) fn list_seconds(times: &[Duration]) -> String {
+    times.iter().map(|time| format!("{:.1} s", time.as_secs_f64())).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the name and the version of the server `binary`.

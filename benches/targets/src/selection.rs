@@ -7,8 +7,8 @@ use anyhow::{Result, ensure};
 /// The rows to measure, and the number that are measured at once.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Selection {
-    /// For outages, neighbours and overload: only the rows whose name contains one of these texts, such as
-    /// kill-leader, slow/puts or unread
+    /// For outages, neighbours, overload and whole-stores: only the rows whose name contains one of these texts,
+    /// such as kill-leader, slow/puts or unread
     #[arg(long, value_name = "TEXT", value_delimiter = ',')]
     pub(crate) rows: Vec<String>,
 

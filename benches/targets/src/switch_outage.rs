@@ -25,7 +25,7 @@ use kontiki_tests::harness::wait::wait_until;
 use kontiki_tests::harness::watcher::Watcher;
 use rustix::process::Signal;
 
-use crate::report::{Report, describe_setup};
+use crate::report::{Report, describe_setup, list_seconds};
 use crate::write_gap::longest_gap;
 
 /// The log message of a switched member that has no quorum of switched members yet.
@@ -57,10 +57,6 @@ pub(crate) struct Options {
     /// For switch-outage: the sizes of etcd's database. The disk needs space for 15 times the largest
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [SMALL_MIB, 1024])]
     database_mib: Vec<u64>,
-
-    /// For switch-outage: the number of times that each cluster is switched and rolled back
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
-    rounds: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +66,13 @@ enum Direction {
 }
 
 /// Measures both directions for each size of the database, and writes the report to `path`.
-pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut Report) -> Result<()> {
+pub(crate) fn run(
+    subject: &Binary,
+    options: &Options,
+    rounds: u32,
+    path: &Path,
+    report: &mut Report,
+) -> Result<()> {
     let mut text = format!(
         "# The switch from etcd, and the rollback\n\n\
          `cargo xtask targets switch-outage` wrote this report. The figures are the longest pause in writes of each \
@@ -85,21 +87,18 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
         let filled_mib = fill(members.cluster.clients()[leader], size_mib << 20)? >> 20;
         println!("  with a database of {filled_mib} MiB");
         let (mut switches, mut rollbacks) = (Vec::new(), Vec::new());
-        for _ in 0..options.rounds {
+        for _ in 0..rounds {
             switches.push(members.measure(Direction::Switch)?);
             rollbacks.push(members.measure(Direction::Rollback)?);
         }
-        text += &format!("| {filled_mib} MiB | {} | {} |\n", list(&switches), list(&rollbacks));
+        text +=
+            &format!("| {filled_mib} MiB | {} | {} |\n", list_seconds(&switches), list_seconds(&rollbacks));
         if let Some(&longest) = switches.iter().max().filter(|_| size_mib <= SMALL_MIB) {
             report.at_most("longest pause during the switch of a small store", longest, PAUSE_TARGET);
         }
     }
     println!("\n{text}");
     fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
-}
-
-fn list(pauses: &[Duration]) -> String {
-    pauses.iter().map(|pause| format!("{:.1} s", pause.as_secs_f64())).collect::<Vec<_>>().join(", ")
 }
 
 /// Writes new keys until the database has `size_bytes`, and returns its actual size.

@@ -1,0 +1,140 @@
+//! Measures the operations that move a whole store: a restore, the switch from etcd, and the addition of a member.
+//!
+//! The server under test and a baseline alternate on the same files, which are in the page cache. The targets are
+//! ratios to a baseline that inserts each key into the index separately and on one thread, as release 0.1.0 does.
+
+mod source;
+mod stores;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use kontiki_tests::harness::server::Binary;
+
+use crate::report::{Report, describe_setup, list_seconds, version};
+use crate::selection::Selection;
+use source::{Sample, Source};
+use stores::{STORES, Store};
+
+/// The multiple of the time for copying the snapshot file that a restore or a switch may always take.
+const COPY_RATIO_MAX: f64 = 1.5;
+/// The amount by which the peak memory may exceed the baseline's.
+const EXTRA_MEMORY_MIB_MAX: u64 = 64;
+
+/// The command-line options of the measurement.
+#[derive(Debug, clap::Args)]
+#[group(id = "whole-stores")]
+pub(crate) struct Options {
+    /// For whole-stores: the older Kontiki to compare with, built with the same profile
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
+}
+
+/// Measures the selected stores, with `size_percent` of their keys, and writes the report to `path`.
+pub(crate) fn run(
+    subject: &Binary,
+    options: &Options,
+    selection: &Selection,
+    rounds: u32,
+    size_percent: u64,
+    path: &Path,
+    report: &mut Report,
+) -> Result<()> {
+    let baseline = options.baseline.as_ref().context("whole-stores needs --baseline")?;
+    let baseline =
+        Binary { flags: subject.flags.clone(), ..Binary::at("baseline", baseline, "check --baseline")? };
+    let mut text = format!(
+        "# Operations on a whole store\n\n\
+         `cargo xtask targets whole-stores` wrote this report. It lists the time of each round. Ratios and limits use \
+         the medians.\nMemory and sizes are the largest of all rounds, with the baseline's in parentheses.\n\n\
+         {}| Baseline | {} |\n",
+        describe_setup(subject)?,
+        version(&baseline)?
+    );
+    for mut store in selection.filter(STORES.to_vec())? {
+        store.keys = store.keys * size_percent / 100;
+        println!("  {store}");
+        text += &measure([&baseline, subject], &store, rounds, report)?;
+    }
+    println!("\n{text}");
+    fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
+}
+
+/// Measures one store with the baseline and the server under test, and returns its section of the report.
+fn measure(binaries: [&Binary; 2], store: &Store, rounds: u32, report: &mut Report) -> Result<String> {
+    let source = Source::prepare(binaries[0], store)?;
+    let mut copies = Vec::new();
+    let mut samples = [Vec::new(), Vec::new()];
+    for round in 0..rounds as usize {
+        copies.push(source.copy()?);
+        for side in [round % 2, (round + 1) % 2] {
+            samples[side].push(source.measure(binaries[side])?);
+        }
+    }
+    let mut text = format!(
+        "\n## With {store}\n\nCopying and syncing the snapshot file took {}.\n\n\
+         | Operation | Baseline | Kontiki | Ratio | Target | Limit | Peak memory, MiB | Store, MiB | Hash |\n\
+         |---|---:|---:|---:|---:|---:|---:|---:|---|\n",
+        list_seconds(&copies)
+    );
+    let disk_limit = median(&copies).mul_f64(COPY_RATIO_MAX);
+    let targets = [
+        ("Restore and start", store.restore_ratio_max, disk_limit),
+        ("The switch from etcd, until the first write", store.switch_ratio_max, disk_limit),
+        ("A new member, until it serves", 1.0, Duration::ZERO),
+    ];
+    for (operation, (name, ratio_max, limit_min)) in targets.into_iter().enumerate() {
+        let [old, new] =
+            samples.each_ref().map(|rounds| Summary::of(rounds.iter().map(|round| round[operation])));
+        let limit = median(&old.times).mul_f64(ratio_max).max(limit_min);
+        let label = format!("{name} ({})", store.name);
+        report.at_most(&label, median(&new.times), limit);
+        report.at_most(&format!("{label}, peak MiB"), new.peak_mib, old.peak_mib + EXTRA_MEMORY_MIB_MAX);
+        report.at_most(&format!("{label}, bytes of the store"), new.store_bytes, old.store_bytes);
+        let wrong_hashes = old.wrong_hashes + new.wrong_hashes;
+        report.at_most(&format!("{label}, hashes that differ from the source's"), wrong_hashes, 0);
+        text += &format!(
+            "| {name} | {} | {} | {:.2} | {ratio_max:.2} | {} | {} ({}) | {} ({}) | {} |\n",
+            list_seconds(&old.times),
+            list_seconds(&new.times),
+            median(&new.times).div_duration_f64(median(&old.times)),
+            list_seconds(&[limit]),
+            new.peak_mib,
+            old.peak_mib,
+            new.store_bytes >> 20,
+            old.store_bytes >> 20,
+            if wrong_hashes == 0 { "same" } else { "**different**" },
+        );
+    }
+    Ok(text)
+}
+
+/// All rounds of one operation with one binary.
+#[derive(Default)]
+struct Summary {
+    times: Vec<Duration>,
+    peak_mib: u64,
+    store_bytes: u64,
+    wrong_hashes: u32,
+}
+
+impl Summary {
+    fn of(samples: impl Iterator<Item = Sample>) -> Summary {
+        let mut summary = Summary::default();
+        for sample in samples {
+            summary.times.push(sample.elapsed);
+            summary.peak_mib = summary.peak_mib.max(sample.peak_bytes >> 20);
+            summary.store_bytes = summary.store_bytes.max(sample.store_bytes);
+            summary.wrong_hashes += u32::from(!sample.has_same_hash);
+        }
+        summary
+    }
+}
+
+fn median(times: &[Duration]) -> Duration {
+    let mut sorted = times.to_vec();
+    sorted.sort();
+    (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2
+}
