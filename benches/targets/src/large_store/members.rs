@@ -21,6 +21,7 @@ use kontiki_tests::harness::wire::Conn;
 use rustls::ClientConfig;
 
 use super::STEP_TIMEOUT;
+use super::reads::Reads;
 
 /// The TLS port of one member, and the client certificate for it.
 #[derive(Clone, Debug)]
@@ -187,6 +188,16 @@ impl Members {
             usage.directory_bytes = usage.directory_bytes.max(allocated_bytes(member.dir()));
         }
         usage
+    }
+
+    /// Samples the bytes that the members have read. `usage` must have been sampled just before.
+    pub(super) fn reads(&self, usage: &Usage) -> Result<Reads> {
+        let mut reads = Reads::default();
+        for address in self.cluster.clients() {
+            reads.add_metrics(&http_get(address, "/metrics")?)?;
+        }
+        reads.disk_bytes = usage.totals.values().map(|[read, ..]| read).sum();
+        Ok(reads)
     }
 
     pub(super) fn oom_kills(&self) -> u64 {

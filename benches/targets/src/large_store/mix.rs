@@ -32,6 +32,9 @@ const LIST_CLIENTS: u64 = 4;
 const OBJECT_SHARES: [(Kind, u64); 3] = [(Kind::Get, 47), (Kind::Update, 45), (Kind::CreateOrDelete, 6)];
 const LIST_SHARE: u64 = 2;
 
+/// The number of objects in a page of a list.
+const PAGE_OBJECTS: u64 = 500;
+
 /// The time between two compactions, and between two keys-only lists of one resource.
 const PERIOD: Duration = Duration::from_secs(60);
 
@@ -60,6 +63,11 @@ type Samples = Vec<(Kind, Duration)>;
 /// Returns the bytes of values that the mix puts per second at `rate` requests per second.
 pub(super) fn written_bytes_per_second(rate: u64) -> u64 {
     rate * (OBJECT_SHARES[1].1 + OBJECT_SHARES[2].1 / 2) / 100 * AVERAGE_VALUE_BYTES
+}
+
+/// Returns the bytes of values that the mix lists per second at `rate` requests per second.
+pub(super) fn listed_bytes_per_second(rate: u64) -> u64 {
+    rate * LIST_SHARE * PAGE_OBJECTS * AVERAGE_VALUE_BYTES / 100
 }
 
 /// Runs the mix until `work` returns, and returns the latencies. Fails if a request does, or if the watch misses
@@ -165,7 +173,7 @@ impl MixClient<'_> {
     fn list_page(&mut self) -> Result<Kind> {
         let number = self.random.below(self.objects.count());
         let page = range(Objects::key(number), Objects::resource_range(number % RESOURCES).1);
-        expect_ok(self.client.range(&pb::RangeRequest { limit: 500, ..page }))?;
+        expect_ok(self.client.range(&pb::RangeRequest { limit: PAGE_OBJECTS as i64, ..page }))?;
         Ok(Kind::ListPage)
     }
 

@@ -8,6 +8,7 @@
 mod members;
 mod mix;
 mod objects;
+mod reads;
 
 use std::fs::File;
 use std::io::Write;
@@ -46,6 +47,10 @@ pub(crate) struct Options {
     /// For large-store: the memory limit of each member, including its page cache
     #[arg(long, value_name = "N", default_value_t = 1024)]
     memory_mib: u64,
+
+    /// For large-store: leave out the snapshot and the steps after it, which need disk space for another copy
+    #[arg(long)]
+    skip_copies: bool,
 }
 
 /// The duration and the rate of the mix.
@@ -76,7 +81,10 @@ pub(crate) fn run(binary: &Binary, options: &Options, load: Load, report: &mut R
     ]);
     let mut members =
         Members::start(&binary, scratch.path(), options.members.into(), options.memory_mib << 20)?;
-    let outcome = measure(&mut members, &objects, load, scratch.path(), report);
+    let mut outcome = measure_serving(&mut members, &objects, load, report);
+    if outcome.is_ok() && !options.skip_copies {
+        outcome = measure_copies(&mut members, &objects, scratch.path());
+    }
     if outcome.is_err() {
         members.print_last_log_lines();
     }
@@ -90,17 +98,16 @@ fn fitting_value_bytes(dir: &Path) -> Result<u64> {
     Ok(disk.f_bavail * disk.f_frsize / COPY_PERCENT * 100)
 }
 
-fn measure(
-    members: &mut Members,
-    objects: &Objects,
-    load: Load,
-    dir: &Path,
-    report: &mut Report,
-) -> Result<()> {
+/// Fills the store, runs the mix, and restarts a member.
+fn measure_serving(members: &mut Members, objects: &Objects, load: Load, report: &mut Report) -> Result<()> {
     timed("fill", members, |members| objects.fill(&members.leader()?))?;
     timed("aging", members, |members| objects.age(&members.leader()?))?;
     run_mix(members, objects, load, report)?;
-    timed("restart after kill -9, until a linearizable read succeeds", members, Members::kill_and_restart)?;
+    timed("restart after kill -9, until a linearizable read succeeds", members, Members::kill_and_restart)
+}
+
+/// Saves a snapshot in `dir`, replaces a follower, and restores the snapshot.
+fn measure_copies(members: &mut Members, objects: &Objects, dir: &Path) -> Result<()> {
     ensure!(
         fitting_value_bytes(dir)? >= objects.bytes(),
         "the snapshot and the steps after it were not measured, because the disk has no room for another copy of \
@@ -127,17 +134,24 @@ fn timed(name: &str, members: &mut Members, step: impl FnOnce(&mut Members) -> R
 fn run_mix(members: &mut Members, objects: &Objects, load: Load, report: &mut Report) -> Result<()> {
     let (endpoints, iterations) = (members.endpoints(), members.iteration_counts()?);
     let mut samples: Vec<Usage> = vec![members.usage()];
+    let mut reads_before = members.reads(&samples[0])?;
+    let mut reads_by_minute = Vec::new();
     let latencies = mix::run_during(&endpoints, objects, load.rate, || {
         for minute in 1..=load.minutes {
             thread::sleep(Duration::from_secs(60));
             let usage = members.usage();
             println!("    minute {minute}: {}", usage.since(&samples[samples.len() - 1]));
-            samples.push(usage);
             ensure!(members.oom_kills() == 0, "a member was killed for lack of memory");
+            let reads = members.reads(&usage)?;
+            reads_by_minute.push(reads.since(&reads_before));
+            println!("      MB by purpose: {}", reads.since(&reads_before));
+            reads_before = reads;
+            samples.push(usage);
         }
         Ok(())
     })?;
     println!("    all {} minutes: {}", load.minutes, samples[samples.len() - 1].since(&samples[0]));
+    reads::check(&reads_by_minute, 60 * mix::listed_bytes_per_second(load.rate), report);
     for (kind, summary) in latencies {
         println!("    {kind:?}: {summary}");
         if kind == mix::Kind::ListPage {
