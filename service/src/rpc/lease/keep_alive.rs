@@ -1,7 +1,7 @@
 //! The `LeaseKeepAlive` stream, which sends one response per request, in request order.
 //!
 //! A request waits in the stream's queue until its caller has been authorized and the stream's
-//! [pipeline](super::pipeline) has room. The pipeline then renews the lease.
+//! `RenewalPipeline` has room. The pipeline then renews the lease.
 
 use std::collections::VecDeque;
 use std::time::Instant;
