@@ -100,6 +100,8 @@ pub(super) fn run(
     let leader = cluster.wait_leader()?;
     let address = cluster.clients()[leader];
     let process = cluster.members()[leader].process().context("the leader has no process")?.id();
+    // Members report the term of their last applied entry, which can still be the old one just after a leader transfer.
+    expect_ok(Client::open(address)?.put(b"small", b"value"))?;
     let term_before = highest_term(&cluster);
 
     let started = Instant::now();
