@@ -36,11 +36,11 @@ pub(crate) fn abandoned(chains: &[Chain]) -> impl Iterator<Item = &Chain> {
     last_backups(chains).filter(move |chain| Some(of(chain)) != current)
 }
 
-/// Returns the revision at which a restored cluster can start if the target has seen the revision `highest`.
+/// Returns the revision at which a restored cluster can start if clients are known to have seen the revision `highest`.
 ///
 /// The result is rounded, so that members which are restored one after another agree on it while the old cluster
 /// is still writing.
-pub(crate) fn safe_revision(highest: i64) -> i64 {
+pub fn safe_revision(highest: i64) -> i64 {
     (highest / REVISION_MARGIN + 2).saturating_mul(REVISION_MARGIN)
 }
 

@@ -80,6 +80,11 @@ pub(crate) fn run(args: &DuArgs) -> Result<ExitCode, CommandError> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the prefix under which `kontiki du` counts `key` if it has no arguments.
+pub(crate) fn default_prefix(key: &[u8]) -> &[u8] {
+    Grouping { start: 0, separator: b"/", depth: None }.group_of(key).0
+}
+
 /// The rule that assigns each key to one group.
 struct Grouping<'a> {
     /// The length of the prefix that all keys share.

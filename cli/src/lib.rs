@@ -8,6 +8,7 @@
 //! | `kontiki top` | Shows the busiest clients and key prefixes. |
 //! | `kontiki du` | Shows the number and size of the keys under each prefix. |
 //! | `kontiki backup` | Backs up a running cluster, and restores it to a revision or a time. |
+//! | `kontiki recover` | Chooses the newest data of a cluster that is down, and restores it on every host. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
 //! | `kontiki check-config` | Validates the server's configuration without starting a server. |
 //! | `kontiki migrate` | Checks whether a running etcd member can be switched to Kontiki. |
@@ -60,6 +61,7 @@ mod man;
 mod migrate;
 mod new_file;
 mod output;
+mod recover;
 mod status;
 mod top;
 mod tune;
@@ -213,6 +215,14 @@ enum Command {
     #[command(subcommand, verbatim_doc_comment, after_help = backup::EXAMPLES)]
     Backup(backup::Command),
 
+    /// Restore a cluster that is down from the newest data that is left.
+    ///
+    /// Use these commands if no majority of the members can run with its data, or to take the whole
+    /// cluster back in time. They compare the members' data, backups and snapshot files, and delete
+    /// nothing. If a majority works and has your keys, repair only the other members instead.
+    #[command(subcommand, verbatim_doc_comment, after_help = recover::ROUTE)]
+    Recover(recover::Command),
+
     /// Check the server's flags or configuration file without starting a server.
     ///
     /// The command reads the flags, the ETCD_* variables or --config-file as a server would. It also
@@ -313,6 +323,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Du(args)) => du::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Completion { shell }) => print_completion(shell).unwrap_or_else(report_command_error),
         Ok(Command::Backup(command)) => backup::run(command).unwrap_or_else(report_error),
+        Ok(Command::Recover(command)) => recover::run(command).unwrap_or_else(report_error),
         Ok(Command::CheckConfig(args)) => check_config::run(args).unwrap_or_else(report_error),
         Ok(Command::Migrate(command)) => migrate::run(command).unwrap_or_else(report_error),
         Ok(Command::Debug(command)) => debug::run(command).unwrap_or_else(report_error),

@@ -23,6 +23,8 @@ use crate::new_file::NewFileError;
 use crate::output::{Progress, printable};
 use crate::utl::restore::RestoreError;
 
+pub(crate) use restore::parse_time;
+
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki backup run --to /mnt/backups/kontiki

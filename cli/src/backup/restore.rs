@@ -165,17 +165,15 @@ fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<Rebuilt, BackupErro
     new_file::remove_if_interrupted(vec![file.temporary_path()]);
     let rebuilt = rebuild(args, file.file(), |error| file.error(error).into())?;
     let len = file.file().metadata().map_err(|error| file.error(error))?.len();
-    let mut summary = SourceSummary::of_snapshot(file.file(), len).map_err(RestoreError::from)?;
-    summary.cluster = rebuilt.cluster.or(summary.cluster);
-    if rebuilt.may_lack_writes || rebuilt.is_outdated || rebuilt.may_have_older_users {
-        summary.losses.extend(rebuilt.warnings.iter().chain(&rebuilt.member_warnings).cloned());
-    }
+    let summary = SourceSummary::of_rebuilt(file.file(), len, &rebuilt).map_err(RestoreError::from)?;
     file.finish()?;
     print(format_args!("Saved revision {} as {}.\n{summary}", rebuilt.revision, path.display()))?;
-    if rebuilt.is_kubernetes {
-        let bump = rebuilt.safe_bump();
-        print(format_args!("For Kubernetes, restore it with --bump-revision {bump} --mark-compacted."))?;
-    }
+    print(format_args!(
+        "Clients may have seen revision {}. To start above it, restore the file with --bump-revision {} \
+         --mark-compacted.",
+        rebuilt.highest_revision,
+        rebuilt.safe_bump()
+    ))?;
     Ok(rebuilt)
 }
 
@@ -207,7 +205,7 @@ fn rebuild(
 
 /// The reason why a point in time cannot be parsed.
 #[derive(Debug, PartialEq, thiserror::Error)]
-enum TimeError {
+pub(crate) enum TimeError {
     #[error(transparent)]
     Duration(#[from] humantime::DurationError),
     #[error("expected a time such as 2026-03-01T14:29:59Z, \"2026-03-01 15:29:59\" or \"5m ago\"")]
@@ -217,7 +215,7 @@ enum TimeError {
 }
 
 /// Parses a time with an offset, a date and time in `zone`, or a duration before `now`. It rounds down.
-fn parse_time(text: &str, now: Time, zone: TimeZone) -> Result<Time, TimeError> {
+pub(crate) fn parse_time(text: &str, now: Time, zone: TimeZone) -> Result<Time, TimeError> {
     if let Some(duration) = text.strip_suffix(" ago") {
         return Ok(now.minus(humantime::parse_duration(duration)?));
     }

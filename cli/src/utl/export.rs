@@ -93,44 +93,8 @@ pub(crate) enum ExportToolError {
 /// Exports the snapshot and returns the report to print.
 pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
     let mut member = StoppedMember::open(&args.dirs)?;
-    let dir = &member.dir;
-    let write_error = |error| ExportToolError::from(NewFileError::Write(args.file.clone(), error));
-    let parent = directory_of(&args.file).canonicalize().map_err(write_error)?;
-    if dir.path().canonicalize().is_ok_and(|member| parent.starts_with(member))
-        || dir.wal_dir().canonicalize().is_ok_and(|wal| parent == wal)
-    {
-        return Err(ExportToolError::InsideMember(args.file.clone()));
-    }
-    let snapshot = NewFile::create(&args.file, args.overwrite)?;
-    // An earlier list must not stay either, because it would seem to describe the new snapshot.
-    let list_path = args.file.with_added_extension("lost");
-    let list = NewFile::create(&list_path, args.overwrite)?;
-    let scratch_dir =
-        tempfile::Builder::new().prefix("salvage.part-").tempdir_in(&parent).map_err(write_error)?;
-    remove_if_interrupted(vec![snapshot.temporary_path(), list.temporary_path(), scratch_dir.path().into()]);
-
-    let (scratch, out) = (&mut FileDisk::open(scratch_dir.path())?, &mut snapshot.file());
-    let (exported, summary) = export_member(&mut member, args.accept_data_loss, scratch, Some(out)).map_err(
-        |error| match error {
-            ExportToolError::Write(error) => write_error(error),
-            error => error,
-        },
-    )?;
-
-    let loss = exported.salvaged.as_ref().filter(|loss| **loss != LossReport::default());
-    snapshot.file().sync_all().map_err(write_error)?;
-    // A snapshot that lacks keys must never exist without the list of these keys.
-    if let Some(loss) = loss {
-        write_list(loss, list.file()).map_err(|error| list.error(error))?;
-        list.finish()?;
-    }
-    snapshot.finish()?;
-    if args.overwrite && loss.is_none() && list_path.is_file() {
-        deletion::remove_file(&list_path, Evidence::Operator)
-            .and_then(|()| File::open(&parent)?.sync_all())
-            .map_err(|error| NewFileError::Write(list_path.clone(), error))?;
-    }
-
+    let (exported, summary) = save(&mut member, &args.file, args.accept_data_loss, args.overwrite)?;
+    let loss = listed_loss(&exported);
     let Exported { revision, bytes, applied_entries, uncommitted_entries, .. } = exported;
     for warning in &exported.warnings {
         note(format_args!("warning: {warning}"));
@@ -142,7 +106,7 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
         args.file.display(),
     );
     match loss {
-        Some(loss) => report += &describe_loss(loss, &list_path),
+        Some(loss) => report += &describe_loss(loss, &args.file.with_added_extension("lost")),
         None if exported.salvaged.is_some() => {
             report += "The index or the history is damaged, but the salvage has lost nothing.\n";
         }
@@ -152,9 +116,61 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
     Ok(ToolReport { text: report, outcome: if is_partial { Outcome::Partial } else { Outcome::Done } })
 }
 
+/// Exports `member` to the new file `path`, and lists any lost data in `PATH.lost`. The other arguments are the flags of
+/// the same names.
+pub(crate) fn save(
+    member: &mut StoppedMember,
+    path: &Path,
+    accept_data_loss: bool,
+    overwrite: bool,
+) -> Result<(Exported, SourceSummary), ExportToolError> {
+    let dir = &member.dir;
+    let write_error = |error| ExportToolError::from(NewFileError::Write(path.to_owned(), error));
+    let parent = directory_of(path).canonicalize().map_err(write_error)?;
+    if dir.path().canonicalize().is_ok_and(|member| parent.starts_with(member))
+        || dir.wal_dir().canonicalize().is_ok_and(|wal| parent == wal)
+    {
+        return Err(ExportToolError::InsideMember(path.to_owned()));
+    }
+    let snapshot = NewFile::create(path, overwrite)?;
+    // An earlier list must not stay either, because it would seem to describe the new snapshot.
+    let list_path = path.with_added_extension("lost");
+    let list = NewFile::create(&list_path, overwrite)?;
+    let scratch_dir =
+        tempfile::Builder::new().prefix("salvage.part-").tempdir_in(&parent).map_err(write_error)?;
+    remove_if_interrupted(vec![snapshot.temporary_path(), list.temporary_path(), scratch_dir.path().into()]);
+
+    let (scratch, out) = (&mut FileDisk::open(scratch_dir.path())?, &mut snapshot.file());
+    let (exported, summary) =
+        export_member(member, accept_data_loss, scratch, Some(out)).map_err(|error| match error {
+            ExportToolError::Write(error) => write_error(error),
+            error => error,
+        })?;
+
+    let loss = listed_loss(&exported);
+    snapshot.file().sync_all().map_err(write_error)?;
+    // A snapshot that lacks keys must never exist without the list of these keys.
+    if let Some(loss) = loss {
+        write_list(loss, list.file()).map_err(|error| list.error(error))?;
+        list.finish()?;
+    }
+    snapshot.finish()?;
+    if overwrite && loss.is_none() && list_path.is_file() {
+        deletion::remove_file(&list_path, Evidence::Operator)
+            .and_then(|()| File::open(&parent)?.sync_all())
+            .map_err(|error| NewFileError::Write(list_path.clone(), error))?;
+    }
+    Ok((exported, summary))
+}
+
+/// Returns the loss that needs a list beside the snapshot file, if there is one.
+fn listed_loss(exported: &Exported) -> Option<&LossReport> {
+    exported.salvaged.as_ref().filter(|loss| **loss != LossReport::default())
+}
+
 /// Returns the summary that an export of `member` with `--accept-data-loss` would print. A salvage uses the
 /// temporary directory, or memory if there is none.
-pub(super) fn preview(member: &mut StoppedMember) -> Result<SourceSummary, ExportToolError> {
+pub(crate) fn preview(member: &mut StoppedMember) -> Result<SourceSummary, ExportToolError> {
     let scratch_dir = tempfile::Builder::new().prefix("salvage.part-").tempdir().ok();
     let scratch: &mut dyn Disk = match &scratch_dir {
         Some(dir) => {

@@ -19,11 +19,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 pub(crate) struct DirArgs {
     /// Data directory of the stopped member
-    pub(super) data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
 
     /// WAL directory, if the server was started with --wal-dir
     #[arg(long, value_name = "DIR")]
-    pub(super) wal_dir: Option<PathBuf>,
+    pub(crate) wal_dir: Option<PathBuf>,
 }
 
 impl fmt::Display for DirArgs {
@@ -37,7 +37,7 @@ impl fmt::Display for DirArgs {
 }
 
 /// A member whose files are open for reading.
-pub(super) struct StoppedMember {
+pub(crate) struct StoppedMember {
     /// The locked data directory. No server can start on it until this value is dropped.
     pub dir: DataDir,
     pub disk: FileDisk,
@@ -51,7 +51,7 @@ pub(super) struct StoppedMember {
 impl StoppedMember {
     /// Opens the member even if its WAL directory is empty. The tools then report the WAL as lost, and can
     /// still check and export the checkpoint.
-    pub(super) fn open(dirs: &DirArgs) -> Result<StoppedMember, DataDirError> {
+    pub(crate) fn open(dirs: &DirArgs) -> Result<StoppedMember, DataDirError> {
         let (dir, lost_identity) =
             DataDir::open_for_reading(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
         let nonce = u64::from_le_bytes(server::lifecycle::random());

@@ -1,10 +1,10 @@
 //! `kontiki utl`: offline tools that work on a data directory while no server is running on it. The name
 //! follows etcd's `etcdutl`.
 
-mod export;
+pub(crate) mod export;
 mod hash_check;
 mod import;
-mod member;
+pub(crate) mod member;
 pub(crate) mod restore;
 mod rollback;
 mod status;

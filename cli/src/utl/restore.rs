@@ -127,7 +127,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RestoreError> {
     member.restore(&file, &args.file, args.skip_hash_check)
 }
 
-/// A member whose flags are valid, and whose directories are unused.
+/// A member whose flags are valid.
 pub(crate) struct NewMember {
     config: Config,
     identity: Identity,
@@ -136,6 +136,13 @@ pub(crate) struct NewMember {
 }
 
 impl NewMember {
+    /// Returns the member that the server flags in `flags` describe. The function does not look at its directories.
+    pub(crate) fn from_flags(flags: &[String], bump_revision: i64) -> Result<NewMember, RestoreError> {
+        let config = load_config(flags, &[], &HostInfo::default())?;
+        let identity = bootstrap::identity_for_restore(&config).map_err(RestoreError::InvalidConfig)?;
+        Ok(NewMember { config, identity, bump_revision })
+    }
+
     /// Returns the ID that the restored cluster will have.
     pub(crate) fn cluster_id(&self) -> u64 {
         self.identity.cluster_id
@@ -158,35 +165,84 @@ impl NewMember {
         report
     }
 
-    /// Does the work of [`NewMember::restore`]. The directory becomes usable only after `hash` has succeeded.
+    /// Works like [`NewMember::restore`] for directories that are still in use. It first makes every check of the file,
+    /// and then calls `make_room`, which must move the old data away. After a later failure, the directories hold an
+    /// incomplete restore, on which no server starts.
+    pub(crate) fn replace<E: From<RestoreError>>(
+        self,
+        file: &File,
+        name: &Path,
+        make_room: impl FnOnce() -> Result<(), E>,
+    ) -> Result<String, E> {
+        let len = file.metadata().map_err(|error| RestoreError::ReadFile(name.to_owned(), error))?.len();
+        let snapshot = SnapshotFile { file, len, pass: RefCell::new(None) };
+        let mut hash = HashCheck::start(file, len).map_err(RestoreError::from)?;
+        snapshot.wait_for(&mut hash).map_err(RestoreError::from)?;
+        let read_at = |buffer: &mut [u8], offset: u64| snapshot.read_at(buffer, offset);
+        let database = Database::open(&read_at, len, true).map_err(RestoreError::from)?;
+        let plan = self.check_rows(&snapshot, &database)?;
+        make_room()?;
+        let store_bytes = self.write(&snapshot, &plan, &mut hash)?;
+        Ok(self.report(name, &database, &plan, store_bytes))
+    }
+
+    /// Does the work of [`NewMember::restore`].
     fn create(
         self,
         snapshot: &SnapshotFile<'_>,
         name: &Path,
         hash: &mut HashCheck,
     ) -> Result<String, RestoreError> {
-        let NewMember { config, identity, bump_revision } = self;
         let read_at = |buffer: &mut [u8], offset: u64| snapshot.read_at(buffer, offset);
         let database = Database::open(&read_at, snapshot.len, true)?;
-        let plan =
-            snapshot.with_progress("Checking the snapshot", || RestorePlan::new(&database, bump_revision))?;
+        let plan = self.check_rows(snapshot, &database)?;
+        // Reading the snapshot may have taken long enough for a server to start there.
+        check_destination_is_unused(&self.config)?;
+        let store_bytes = remove_on_failure(&self.config, || self.write(snapshot, &plan, hash))?;
+        Ok(self.report(name, &database, &plan, store_bytes))
+    }
+
+    fn check_rows<'a>(
+        &self,
+        snapshot: &SnapshotFile<'_>,
+        database: &'a Database<'a>,
+    ) -> Result<RestorePlan<'a>, RestoreError> {
+        Ok(snapshot
+            .with_progress("Checking the snapshot", || RestorePlan::new(database, self.bump_revision))?)
+    }
+
+    /// Writes the member's directories, and returns the size of its store in bytes. The directories become usable only
+    /// after `hash` has succeeded.
+    fn write(
+        &self,
+        snapshot: &SnapshotFile<'_>,
+        plan: &RestorePlan<'_>,
+        hash: &mut HashCheck,
+    ) -> Result<u64, RestoreError> {
+        let NewMember { config, identity, .. } = self;
         let target = RestoreTarget {
             identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
             initial_members: identity.initial_members.clone(),
             wal: wal::Config::default(),
         };
-        // Reading the snapshot may have taken long enough for a server to start there.
-        check_destination_is_unused(&config)?;
-        let (state, store_bytes) = remove_on_failure(&config, || {
-            let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
-            let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?)?;
-            let nonce = u64::from_le_bytes(server::lifecycle::random());
-            let restored = snapshot
-                .with_progress("Writing the store", || restore::restore(&plan, &target, &mut disk, nonce))?;
-            snapshot.wait_for(hash)?;
-            dir.end_restoring()?;
-            Ok(restored)
-        })?;
+        let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity.clone())?;
+        let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?)?;
+        let nonce = u64::from_le_bytes(server::lifecycle::random());
+        let (_, store_bytes) = snapshot
+            .with_progress("Writing the store", || restore::restore(plan, &target, &mut disk, nonce))?;
+        snapshot.wait_for(hash)?;
+        dir.end_restoring()?;
+        Ok(store_bytes)
+    }
+
+    /// Prints the warnings about a finished restore, and returns its report.
+    fn report(
+        &self,
+        name: &Path,
+        database: &Database<'_>,
+        plan: &RestorePlan<'_>,
+        store_bytes: u64,
+    ) -> String {
         for warning in plan.warnings() {
             note(format_args!("warning: {warning}"));
         }
@@ -195,14 +251,14 @@ impl NewMember {
             let advice = format!("give every member a --quota-backend-bytes of {} or more", 2 * store_bytes);
             note(format_args!("warning: the restored store is larger than its snapshot; {advice}"));
         }
-        Ok(format!(
+        format!(
             "Restored {} into {} at revision {}, as member {:x} of cluster {:x}.\n",
             name.display(),
-            config.data_dir.display(),
-            state.revision,
-            target.identity.member,
-            target.identity.cluster,
-        ))
+            self.config.data_dir.display(),
+            plan.revision(),
+            self.identity.member_id,
+            self.identity.cluster_id,
+        )
     }
 }
 
@@ -267,10 +323,9 @@ impl NewMemberArgs {
         if (self.bump_revision > 0) != self.mark_compacted {
             return Err(RestoreError::UnpairedBump);
         }
-        let config = load_config(&self.server_flags())?;
-        let identity = bootstrap::identity_for_restore(&config).map_err(RestoreError::InvalidConfig)?;
-        check_destination_is_unused(&config)?;
-        Ok(NewMember { config, identity, bump_revision: self.bump_revision })
+        let member = NewMember::from_flags(&self.server_flags(), self.bump_revision)?;
+        check_destination_is_unused(&member.config)?;
+        Ok(member)
     }
 
     /// Returns the flags that were given and that the server also has, as a server command line.
@@ -287,17 +342,21 @@ impl NewMemberArgs {
     }
 }
 
-/// Returns the configuration of a server that is started with `args` and no environment variables.
-fn load_config(args: &[String]) -> Result<Config, RestoreError> {
-    let invocation = Invocation { program: "kontiki", args, env: &[], read_file: &|path| fs::read(path) };
-    match config::load(&invocation, &HostInfo::default()) {
+/// Returns the configuration of a server that is started with the flags `args` and the variables `env`.
+pub(crate) fn load_config(
+    args: &[String],
+    env: &[(String, String)],
+    host: &HostInfo,
+) -> Result<Config, RestoreError> {
+    let invocation = Invocation { program: "kontiki", args, env, read_file: &|path| fs::read(path) };
+    match config::load(&invocation, host) {
         Loaded::Serve(config) => Ok(*config),
         Loaded::Failed(error, _) => Err(RestoreError::InvalidConfig(error)),
         // The lines after the first are the server's usage text, which does not apply to this command.
         Loaded::EarlyExit(exit) => {
             Err(RestoreError::InvalidFlag(exit.stderr.lines().next().unwrap_or_default().to_owned()))
         }
-        Loaded::Help => unreachable!("--help is not among the flags that are passed to the server"),
+        Loaded::Help => Err(RestoreError::InvalidFlag("--help is not a setting of a member".into())),
     }
 }
 

@@ -1,12 +1,14 @@
-//! The summary by which an operator compares the sources of a restore.
+//! The summary by which the sources of a restore are compared.
 //!
 //! A data directory, a snapshot file and a backup are all described in the same five lines. `utl verify`,
-//! `utl snapshot export` and `backup restore --snapshot-file` print them.
+//! `utl snapshot export` and `backup restore --snapshot-file` print them, and `kontiki recover` ranks them.
 
 use std::fmt;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
+use ::backup::Rebuilt;
 use engine::snapshot::bbolt::contents::{SourceCluster, read_source};
 use engine::snapshot::bbolt::read::{Database, Error};
 use engine::snapshot::bbolt::restore::RestorePlan;
@@ -54,6 +56,24 @@ impl SourceSummary {
             keys: plan.key_count(),
             losses,
         })
+    }
+
+    /// Summarizes the snapshot in `file`, which has `len` bytes and which `rebuilt` describes.
+    pub(crate) fn of_rebuilt(file: &File, len: u64, rebuilt: &Rebuilt) -> Result<SourceSummary, Error> {
+        let mut summary = SourceSummary::of_snapshot(file, len)?;
+        summary.cluster = rebuilt.cluster.or(summary.cluster);
+        if rebuilt.may_lack_writes || rebuilt.is_outdated || rebuilt.may_have_older_users {
+            summary.losses.extend(rebuilt.warnings.iter().chain(&rebuilt.member_warnings).cloned());
+        }
+        Ok(summary)
+    }
+
+    /// Adds a loss if an export has left a list of lost data beside the snapshot file at `path`.
+    pub(crate) fn add_listed_loss(&mut self, path: &Path) {
+        let list = path.with_added_extension("lost");
+        if list.exists() {
+            self.losses.push(format!("The file was salvaged from a damaged member. See {}.", list.display()));
+        }
     }
 }
 

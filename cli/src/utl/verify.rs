@@ -39,10 +39,7 @@ fn verify_snapshot(path: &Path) -> Result<ToolReport, VerifyError> {
     let read_error = |error| VerifyError::ReadFile(path.to_owned(), error);
     let file = File::open(path).map_err(read_error)?;
     let mut summary = SourceSummary::of_snapshot(&file, file.metadata().map_err(read_error)?.len())?;
-    let list = path.with_added_extension("lost");
-    if list.exists() {
-        summary.losses.push(format!("The file was salvaged from a damaged member. See {}.", list.display()));
-    }
+    summary.add_listed_loss(path);
     let outcome = if summary.losses.is_empty() { Outcome::Intact } else { Outcome::Damaged };
     Ok(ToolReport { text: format!("{summary}\n"), outcome })
 }
@@ -98,7 +95,7 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         format!("The member does not start, because {}.", open::Error::Diverged)
     } else if is_empty {
         "If the other members have a quorum, follow \"Repair a member\" in the disaster recovery guide. Otherwise \
-         follow \"Restore the cluster\" with another source."
+         restore the cluster from another source, as `kontiki recover --help` describes."
             .into()
     } else {
         next_step(report.severity(), dirs)
@@ -121,8 +118,8 @@ fn next_step(severity: Option<Severity>, dirs: &DirArgs) -> String {
         }
         Some(Severity::WalLoss | Severity::StoreDamage) => format!(
             "The data directory is damaged. If the other members have a quorum, follow \"Repair a member\" in the \
-             disaster recovery guide. Otherwise follow \"Restore the cluster\". If this is the newest source, save it \
-             with:\n  kontiki utl snapshot export --accept-data-loss {dirs} rescued.db"
+             disaster recovery guide. Otherwise restore the cluster, as `kontiki recover --help` describes. To save \
+             only what is left in this directory, run:\n  kontiki utl snapshot export --accept-data-loss {dirs} rescued.db"
         ),
         Some(Severity::OtherVersion) => {
             "Another version of Kontiki has written these files. Keep them, and check and start the member with that \

@@ -1,0 +1,105 @@
+//! The errors of `kontiki recover`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use engine::snapshot::bbolt::read;
+use server::datadir::DataDirError;
+
+use super::members::MembersError;
+use super::rank::RankError;
+use super::settings::SettingsError;
+use crate::confirm::NotConfirmed;
+use crate::new_file::NewFileError;
+use crate::utl::export::ExportToolError;
+use crate::utl::restore::RestoreError;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecoverError {
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Export(#[from] ExportToolError),
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    #[error(transparent)]
+    NewFile(#[from] NewFileError),
+    #[error(transparent)]
+    Rank(#[from] RankError),
+    #[error(transparent)]
+    Members(#[from] MembersError),
+    #[error(transparent)]
+    Confirm(#[from] NotConfirmed),
+    #[error("cannot {operation} {path}: {error}")]
+    Io { operation: &'static str, path: PathBuf, error: io::Error },
+    #[error("the member is still running, so stop it first: {0}")]
+    Running(DataDirError),
+    #[error("a restore into {0} was interrupted while it moved the old data. Run that restore again")]
+    InterruptedMove(PathBuf),
+    #[error("{path} is not a valid {format}: {reason}")]
+    Malformed { path: PathBuf, format: &'static str, reason: String },
+    #[error("{0} has format version {1}, which this release cannot read. Use the same release on all hosts")]
+    OtherVersion(PathBuf, u32),
+    #[error("cannot use the snapshot {0}: {1}")]
+    Snapshot(PathBuf, read::Error),
+    #[error(
+        "{0} is neither a summary nor a snapshot file with a hash. If it is a copy of etcd's member/snap/db, restore \
+         it with `kontiki utl snapshot restore --skip-hash-check`"
+    )]
+    NoHash(PathBuf),
+    #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
+    FutureTime(::backup::Time),
+    #[error("cannot use the backup {0}: {1}")]
+    Backup(String, ::backup::Error),
+    #[error(
+        "{0} holds no backup. Name summaries and snapshot files one by one. To use a data directory, first save it \
+         with `kontiki utl snapshot export`"
+    )]
+    NoBackup(String),
+    #[error("the best source is {name}, but its data is not here. Copy it from the host of {name} to {path}")]
+    ExportMissing { name: String, path: PathBuf },
+    #[error(
+        "{snapshot} is damaged, or is not the snapshot that {description} describes. Copy both files again"
+    )]
+    WrongSnapshot { snapshot: PathBuf, description: String },
+    #[error(
+        "the new members would not form a cluster: {0}. Correct their settings, and summarize them again"
+    )]
+    InvalidMembers(RestoreError),
+    #[error(
+        "the plan has no member {name}, but only {members}. Check the name in the settings. Otherwise add this \
+         member when the restored cluster is running, with an empty data directory"
+    )]
+    NotInPlan { name: String, members: String },
+    #[error("the settings have --force-new-cluster, which would undo the plan at the next start. Remove it")]
+    ForcedStart,
+    #[error(
+        "{0} has already been restored from this plan, and was left as it is. Start the member. To restore the \
+         cluster once more, summarize the members again and write a new plan"
+    )]
+    AlreadyRestored(PathBuf),
+    #[error(
+        "{data_dir} has reached revision {reached}, but the plan starts at {start}, so clients would miss changes. \
+         Nothing was changed. Summarize every member again, and write a new plan"
+    )]
+    RevisionReached { data_dir: PathBuf, reached: i64, start: i64 },
+    #[error(
+        "cannot find the revision of {0}, so nothing was changed. To restore in any case, move its contents away. \
+         The cause is: {1}"
+    )]
+    UnknownRevision(PathBuf, ExportToolError),
+    #[error(
+        "{0}\nThe restore is unfinished, and the old data is kept. Remove the cause, and run the command again"
+    )]
+    Unfinished(Box<RecoverError>),
+}
+
+impl RecoverError {
+    /// Returns a function that describes a failure of `operation` on `path`.
+    pub(super) fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RecoverError {
+        let path = path.to_owned();
+        move |error| RecoverError::Io { operation, path, error }
+    }
+}

@@ -1,0 +1,245 @@
+//! Chooses the source of a restore.
+//!
+//! Only sources of one [founding](Founding) can be compared, and only the operator knows which founding the clients
+//! need. Within a founding, each [`Rule`] in turn rejects the sources that another remaining source beats.
+
+use std::cmp::Reverse;
+use std::ptr;
+
+use engine::membership::attributes::FoundingId;
+use engine::snapshot::bbolt::contents::SourceCluster;
+
+use super::source::{LastEntry, Source};
+
+/// The sources that can hold the same history.
+#[derive(Debug)]
+pub(super) struct Founding<'a> {
+    /// The cluster, or `None` if no source records one.
+    pub cluster: Option<SourceCluster>,
+    /// The sources, including those that do not record enough to be excluded.
+    pub sources: Vec<&'a Source>,
+}
+
+impl Founding<'_> {
+    /// Returns the value of `--founding` that selects this founding.
+    pub(super) fn name(&self) -> String {
+        founding_name(self.cluster)
+    }
+
+    pub(super) fn contains(&self, source: &Source) -> bool {
+        self.sources.iter().any(|own| ptr::eq(*own, source))
+    }
+}
+
+/// Returns the identifier of the founding of `cluster`, or the cluster ID if that is all that is known.
+pub(super) fn founding_name(cluster: Option<SourceCluster>) -> String {
+    match cluster {
+        None => "unknown".into(),
+        Some(SourceCluster { id, founding: None }) => format!("cluster-{id:x}"),
+        // Only the upper half of a provisional identifier has been chosen.
+        Some(SourceCluster { founding: Some(id), .. }) if id.is_provisional() => {
+            format!("{:x}", FoundingId::encode(Some(id)) >> 32)
+        }
+        Some(SourceCluster { founding: Some(id), .. }) => id.to_string(),
+    }
+}
+
+/// The limits that the operator has set on the choice.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Limits<'a> {
+    /// The value of `--founding`.
+    pub founding: Option<&'a str>,
+    /// The value of `--source`.
+    pub source: Option<&'a str>,
+    /// Whether the operator has asked for an earlier point, which only a backup can provide.
+    pub is_earlier_point: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Choice<'a> {
+    pub source: &'a Source,
+    pub founding: &'a Founding<'a>,
+    /// The sources that were compared with the chosen one, each with the rule by which it has lost.
+    pub rejected: Vec<(&'a Source, Rule)>,
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RankError {
+    #[error("no source has any data. Add a backup, a snapshot file, or the summary of another member")]
+    NoData,
+    #[error("--to-time and --to-revision need a continuous backup that has that point among the sources")]
+    NoBackup,
+    #[error("the sources belong to several foundings. Choose the one that has your keys, with {}", flags(.0))]
+    SeveralFoundings(Vec<String>),
+    #[error("no source that could be used has the founding {0}. Choose one with {flags}", flags = flags(.1))]
+    NoSuchFounding(String, Vec<String>),
+    #[error("{0} is not a source that could be used. Give --source a name from the column SOURCE")]
+    NoSuchSource(String),
+}
+
+fn flags(foundings: &[String]) -> String {
+    foundings.iter().map(|name| format!("--founding {name}")).collect::<Vec<_>>().join(" or ")
+}
+
+/// Divides `sources` into foundings. A source that does not record its founding is in each one that it may belong to.
+pub(super) fn foundings(sources: &[Source]) -> Vec<Founding<'_>> {
+    // An emptied member that has never had a leader has no history.
+    let has_history = |source: &&Source| source.contents.founding_id.is_some() || !source.contents.is_empty();
+    let sources: Vec<&Source> = sources.iter().filter(has_history).collect();
+
+    // The sources that say the most about their founding define the foundings, and the others join them.
+    let mut clusters: Vec<_> = sources.iter().map(|source| source.contents.cluster()).collect();
+    clusters
+        .sort_by_key(|cluster| Reverse(cluster.map(|known| known.founding.map(|id| !id.is_provisional()))));
+    let mut foundings: Vec<Founding<'_>> = Vec::new();
+    for cluster in clusters {
+        if !foundings.iter().any(|founding| may_be_equal(founding.cluster, cluster)) {
+            let own = sources.iter().filter(|source| may_be_equal(source.contents.cluster(), cluster));
+            foundings.push(Founding { cluster, sources: own.copied().collect() });
+        }
+    }
+    foundings
+}
+
+/// Returns whether nothing that is known about two foundings tells them apart.
+fn may_be_equal(first: Option<SourceCluster>, second: Option<SourceCluster>) -> bool {
+    let (Some(first), Some(second)) = (first, second) else { return true };
+    first.id == second.id && first.founding.zip(second.founding).is_none_or(|(a, b)| a.is_related_to(b))
+}
+
+/// Chooses the newest source that `limits` allow.
+pub(super) fn choose<'a>(foundings: &'a [Founding<'a>], limits: Limits<'_>) -> Result<Choice<'a>, RankError> {
+    let is_allowed = |source: &&Source| {
+        (source.is_backup() || !limits.is_earlier_point)
+            && limits.source.is_none_or(|name| name == source.name)
+    };
+    let mut possible: Vec<_> =
+        foundings.iter().filter(|founding| founding.sources.iter().any(is_allowed)).collect();
+    if possible.is_empty() {
+        return Err(match limits.source {
+            Some(name) => RankError::NoSuchSource(name.into()),
+            None if limits.is_earlier_point => RankError::NoBackup,
+            None => RankError::NoData,
+        });
+    }
+    let names: Vec<String> = possible.iter().map(|founding| founding.name()).collect();
+    if let Some(name) = limits.founding {
+        possible.retain(|founding| founding.name() == name);
+        if possible.is_empty() {
+            return Err(RankError::NoSuchFounding(name.into(), names));
+        }
+    }
+    // A source that the operator has named needs no comparison, so it does not matter which founding it belongs to.
+    if possible.len() > 1 && limits.source.is_none() {
+        return Err(RankError::SeveralFoundings(names));
+    }
+    let founding = possible[0];
+    let (source, rejected) = newest(founding.sources.iter().copied().filter(is_allowed).collect());
+    Ok(Choice { source, founding, rejected })
+}
+
+/// Returns the newest of `sources`, and the rule by which each of the others loses. The sources must belong to one
+/// founding, and there must be at least one.
+pub(super) fn newest(sources: Vec<&Source>) -> (&Source, Vec<(&Source, Rule)>) {
+    let mut remaining = sources.clone();
+    let mut rejected = Vec::new();
+    for rule in Rule::ORDER {
+        let rivals = remaining.clone();
+        let loses = |source: &mut &Source| rivals.iter().any(|rival| rule.prefers(rival, source, &sources));
+        rejected.extend(remaining.extract_if(.., loses).map(|source| (source, rule)));
+    }
+    // No rule prefers sources to each other in a circle, so each rule leaves at least one.
+    let (first, equal) = remaining.split_first().expect("a founding has a source");
+    rejected.extend(equal.iter().map(|source| (*source, Rule::Equal)));
+    (first, rejected)
+}
+
+/// A reason why one source loses against another of the same founding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// Two sources have the same writes to keys, and one has lost fewer of them. This comes before the comparison of
+    /// the logs, because every election adds an entry, and members that are stopped one by one hold elections.
+    LostKeys,
+    /// Of two members, the one with the later last entry has every committed entry of the other, as in an election
+    /// (Raft thesis, section 3.6.1). Their revisions say nothing, because uncommitted entries raise them too.
+    OlderLog,
+    /// Two members with the same last entry have received the same writes, so the intact one is better.
+    DamagedCopy,
+    /// A member that was cut off has logged writes that the majority may have replaced. A source whose revision lies
+    /// among those writes shows that the cluster has gone on without this member.
+    Unconfirmed,
+    LowerRevision,
+    /// The later entry may have changed leases or users, which does not raise the revision.
+    EarlierEntry,
+    Damaged,
+    MoreDamaged,
+    /// A member has the exact leases and users, which a backup notices only afterwards.
+    NotAMember,
+    /// No rule tells the sources apart, and the first one is taken.
+    Equal,
+}
+
+impl Rule {
+    const ORDER: [Rule; 9] = [
+        Rule::LostKeys,
+        Rule::OlderLog,
+        Rule::DamagedCopy,
+        Rule::Unconfirmed,
+        Rule::LowerRevision,
+        Rule::EarlierEntry,
+        Rule::Damaged,
+        Rule::MoreDamaged,
+        Rule::NotAMember,
+    ];
+
+    /// Returns whether this rule rejects `source` in favour of `rival`. `all` are the sources that are being compared.
+    fn prefers(self, rival: &Source, source: &Source, all: &[&Source]) -> bool {
+        let (theirs, ours) = (&rival.contents, &source.contents);
+        let are_members = rival.is_member() && source.is_member();
+        let entries = last_entry(rival).zip(last_entry(source));
+        let has_later_entry = entries.is_some_and(|(theirs, ours)| theirs > ours);
+        let has_same_entry = entries.is_some_and(|(theirs, ours)| theirs == ours);
+        let is_more_intact = theirs.is_intact() && !ours.is_intact();
+        match self {
+            Rule::LostKeys => {
+                let has_lost_less = theirs.damaged_keys < ours.damaged_keys && theirs.keys >= ours.keys;
+                let is_same_term = entries.is_some_and(|(theirs, ours)| theirs.term == ours.term);
+                let is_same_history = is_same_term || confirmed_revision(rival, all) >= theirs.revision;
+                theirs.revision == ours.revision
+                    && is_same_history
+                    && has_lost_less
+                    && !theirs.may_have_other_writes
+            }
+            Rule::OlderLog => are_members && has_later_entry,
+            Rule::DamagedCopy => are_members && has_same_entry && is_more_intact,
+            Rule::Unconfirmed => {
+                let is_in_own_log = entries.is_some() && !has_later_entry;
+                !is_in_own_log
+                    && confirmed_revision(source, all) < theirs.revision
+                    && theirs.revision < ours.revision
+            }
+            Rule::LowerRevision => theirs.revision > ours.revision,
+            Rule::EarlierEntry => has_later_entry,
+            Rule::Damaged => is_more_intact,
+            Rule::MoreDamaged => (theirs.keys, ours.damaged_keys) > (ours.keys, theirs.damaged_keys),
+            Rule::NotAMember => rival.is_member() && !source.is_member(),
+            Rule::Equal => false,
+        }
+    }
+}
+
+/// Returns the last entry of `source`, if it is known in which founding's log that entry is.
+fn last_entry(source: &Source) -> Option<LastEntry> {
+    source.contents.last_entry.filter(|_| source.contents.founding_id.is_some())
+}
+
+/// Returns the revision up to which the writes of `source` are known to be committed. A log has every entry that a
+/// member with an older log knows to be committed.
+fn confirmed_revision(source: &Source, all: &[&Source]) -> i64 {
+    let is_older_member = |other: &&&Source| {
+        other.is_member()
+            && last_entry(other).zip(last_entry(source)).is_some_and(|(theirs, ours)| theirs <= ours)
+    };
+    let confirmed = all.iter().filter(is_older_member).map(|other| other.contents.confirmed_revision);
+    confirmed.fold(source.contents.confirmed_revision, i64::max)
+}

@@ -1,0 +1,133 @@
+//! `kontiki recover restore`: replaces the data of the member on this host with that of a [`Plan`].
+//!
+//! The command changes nothing until the old member is locked and the plan's snapshot has passed every check. From then
+//! on, no server starts on the directory until the restore is complete, and running the command again completes it.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use engine::snapshot::bbolt::read;
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+use server::config::Config;
+use server::datadir::member_dir;
+
+use super::error::RecoverError;
+use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, Plan};
+use super::old_data::{self, OldData};
+use super::settings::{SettingsArgs, local_member};
+use super::source::recorded_hash;
+use super::{members, set_aside};
+use crate::output::note;
+use crate::utl::export::{self, ExportToolError};
+use crate::utl::member::StoppedMember;
+use crate::utl::restore::{NewMember, RestoreError};
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// Directory that "kontiki recover plan" has written
+    plan: PathBuf,
+
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+/// Restores the member, and returns the report to print.
+pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
+    let config = args.settings.load()?;
+    if config.force_new_cluster {
+        return Err(RecoverError::ForcedStart);
+    }
+    let plan_path = args.plan.join(PLAN_FILE);
+    let plan = Plan::read(&plan_path)?;
+    let new_member = new_member(&plan, &plan_path, &config)?;
+    let snapshot_path = args.plan.join(PLAN_SNAPSHOT);
+    let snapshot = File::open(&snapshot_path).map_err(RecoverError::io("read", &snapshot_path))?;
+    let wrong_snapshot = || RecoverError::WrongSnapshot {
+        snapshot: snapshot_path.clone(),
+        description: plan_path.display().to_string(),
+    };
+    if !recorded_hash(&snapshot).is_ok_and(|hash| hash == plan.sha256) {
+        return Err(wrong_snapshot());
+    }
+
+    let mut old = old_data::open(&config)?;
+    if let OldData::Readable(old) = &mut old {
+        if old.member.dir.identity().cluster_id == new_member.cluster_id() {
+            return Err(RecoverError::AlreadyRestored(config.data_dir));
+        }
+        // A part of the files cannot be examined, and the run that began to move them has examined them all.
+        if !set_aside::is_interrupted(&config.data_dir, config.wal_dir.as_deref()) {
+            check_revision(&mut old.member, &config.data_dir, plan.revision)?;
+        }
+    }
+    let mut has_begun = false;
+    let result = new_member.replace(&snapshot, &snapshot_path, || {
+        has_begun = true;
+        for destination in set_aside::move_old_files(&config.data_dir, config.wal_dir.as_deref())? {
+            note(format_args!("Moved the old files to {}.", destination.display()));
+        }
+        // The new member needs the lock of the WAL directory.
+        drop(old);
+        let member = member_dir(&config.data_dir);
+        become_owner_of(&member).map_err(RecoverError::io("act as the owner of", &member))
+    });
+    result.map_err(|error| match error {
+        error if has_begun => RecoverError::Unfinished(Box::new(error)),
+        RecoverError::Restore(RestoreError::InvalidSnapshot(read::Error::HashMismatch { .. })) => {
+            wrong_snapshot()
+        }
+        error => error,
+    })
+}
+
+/// Returns the member that `plan` makes of the one with the settings `config`.
+fn new_member(plan: &Plan, plan_path: &Path, config: &Config) -> Result<NewMember, RecoverError> {
+    if !plan.members.iter().any(|member| member.name == config.name) {
+        return Err(RecoverError::NotInPlan {
+            name: config.name.clone(),
+            members: members::names(&plan.members),
+        });
+    }
+    let bump = plan.revision.checked_sub(plan.last_row_revision).filter(|bump| *bump > 0);
+    let bump = bump.ok_or_else(|| RecoverError::Malformed {
+        path: plan_path.to_owned(),
+        format: Plan::FORMAT,
+        reason: "its revision is not above that of its snapshot".into(),
+    })?;
+    let mut flags = plan.flags_of(&local_member(config));
+    flags.push(format!("--data-dir={}", config.data_dir.display()));
+    flags.extend(config.wal_dir.iter().map(|dir| format!("--wal-dir={}", dir.display())));
+    Ok(NewMember::from_flags(&flags, bump)?)
+}
+
+/// Checks that the clients of `old`, whose data directory is `data_dir`, cannot have seen the revision `start`.
+fn check_revision(old: &mut StoppedMember, data_dir: &Path, start: i64) -> Result<(), RecoverError> {
+    match export::preview(old) {
+        Ok(summary) if summary.revision.0 >= start => Err(RecoverError::RevisionReached {
+            data_dir: data_dir.to_owned(),
+            reached: summary.revision.0,
+            start,
+        }),
+        Ok(_) | Err(ExportToolError::NothingLeft(_)) => Ok(()),
+        Err(error) => Err(RecoverError::UnknownRevision(data_dir.to_owned(), error)),
+    }
+}
+
+/// Makes a thread that runs as root continue as the owner of `dir`, or of its nearest parent that exists. Threads that it
+/// starts later do so too.
+///
+/// Every new file thus belongs to the server's user from the start, also if the restore is interrupted.
+fn become_owner_of(dir: &Path) -> io::Result<()> {
+    let owner = dir.ancestors().find_map(|path| path.metadata().ok());
+    let Some(owner) = owner.filter(|owner| geteuid().is_root() && owner.uid() != 0) else { return Ok(()) };
+    let user = Uid::from_raw(owner.uid());
+    let group = Gid::from_raw(owner.gid());
+    set_thread_groups(&[group])?;
+    set_thread_res_gid(group, group, group)?;
+    set_thread_res_uid(user, user, user)?;
+    Ok(())
+}

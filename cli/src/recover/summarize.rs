@@ -1,0 +1,133 @@
+//! `kontiki recover summarize`: exports the member on this host, and writes its [`Summary`].
+//!
+//! The export is made at once, although only one member's will be used. The summary can therefore record its hash, and
+//! the operator runs the same commands on every host, whichever member is the newest.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use engine::offline::peers::read_peer_urls;
+use storage::disk::{Disk, FileName};
+
+use super::error::RecoverError;
+use super::files::{Data, JsonFile, Summary, create_directory};
+use super::old_data::{self, OldData, OldMember};
+use super::set_aside;
+use super::settings::{SettingsArgs, local_member};
+use super::source::{Contents, Member, modified_ms};
+use crate::new_file::NewFile;
+use crate::output::note;
+use crate::utl::export::{self, ExportToolError};
+use crate::utl::member::StoppedMember;
+
+#[derive(Debug, Args)]
+pub(crate) struct SummarizeArgs {
+    #[command(flatten)]
+    settings: SettingsArgs,
+
+    /// Directory in which to write NAME.summary and NAME.db; it is created if necessary
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+
+    /// Replace the files of an earlier run
+    #[arg(long)]
+    overwrite: bool,
+}
+
+/// Writes the files, and returns the report to print.
+pub(super) fn run(args: &SummarizeArgs) -> Result<String, RecoverError> {
+    let config = args.settings.load()?;
+    if set_aside::is_interrupted(&config.data_dir, config.wal_dir.as_deref()) {
+        return Err(RecoverError::InterruptedMove(config.data_dir));
+    }
+    let path = args.out.join(format!("{}.summary", config.name.replace('/', "_")));
+    NewFile::check(&path, args.overwrite)?;
+    let old = old_data::open(&config)?;
+    create_directory(&args.out)?;
+    let data = match old {
+        OldData::Readable(mut old) => export_data(&mut old, &export_path(&path), args.overwrite)?,
+        OldData::Lost(reason) => Data::Lost(reason),
+    };
+    let summary = Summary { member: local_member(&config), data };
+    summary.write(NewFile::create(&path, args.overwrite)?)?;
+
+    let mut lines = Vec::new();
+    match &summary.data {
+        Data::Exported(contents) => {
+            lines.push(format!("{} has revision {}.", config.name, contents.revision));
+            lines.extend(contents.losses.iter().cloned());
+        }
+        Data::Lost(reason) => {
+            lines.push(format!("{} has no data: {reason}.", config.name));
+            lines.push(
+                "If a volume is not mounted, mount it, and run this command again with --overwrite.".into(),
+            );
+            for earlier in set_aside::list(&config.data_dir) {
+                let path = earlier.display();
+                lines.push(format!(
+                    "To use the data from before a restore, run `kontiki utl snapshot export` on {path}."
+                ));
+            }
+        }
+    }
+    lines.push(format!("Wrote {}.\n", path.display()));
+    Ok(lines.join("\n"))
+}
+
+/// Returns the path of the export that belongs to the summary at `summary`.
+pub(super) fn export_path(summary: &Path) -> PathBuf {
+    summary.with_extension("db")
+}
+
+/// Exports everything that can be read of `old` to `path`, and describes it.
+fn export_data(old: &mut OldMember, path: &Path, overwrite: bool) -> Result<Data, RecoverError> {
+    let (exported, summary) = match export::save(&mut old.member, path, true, overwrite) {
+        Err(ExportToolError::NothingLeft(reason)) => return Ok(Data::Lost(reason)),
+        result => result?,
+    };
+    for warning in &exported.warnings {
+        note(format_args!("warning: {warning}"));
+    }
+    let file = File::open(path).map_err(RecoverError::io("read", path))?;
+    let mut contents =
+        Contents::read(&file, &summary).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))?;
+    contents.losses.extend(old.missing_wal.clone());
+    if let Some(loss) = &exported.salvaged {
+        contents.damaged_keys =
+            (loss.lost_keys.len() + loss.unconfirmed_keys.len()) as u64 + loss.unnamed_keys;
+    }
+    let list = path.with_added_extension("lost");
+    if let Some(name) = list.file_name().filter(|_| list.exists()) {
+        contents.losses.push(format!("The file {} beside the summary has the details.", name.display()));
+    }
+    let has_diverged = old.member.disk.path(FileName::Diverged).exists();
+    contents.may_have_other_writes = exported.accepted_loss.is_some() || has_diverged;
+    contents.first_seen_ms = founding_time_ms(&mut old.member);
+    add_members_outside_the_checkpoint(&mut old.member, &mut contents.members);
+    Ok(Data::Exported(contents))
+}
+
+/// Returns when the member learnt of its founding, which is when it created the file that records it.
+fn founding_time_ms(member: &mut StoppedMember) -> Option<i64> {
+    let files = member.disk.list().ok()?;
+    let (marker, _) = files.into_iter().find(|(file, _)| matches!(file, FileName::Founding { .. }))?;
+    modified_ms(&member.disk.path(marker))
+}
+
+/// Completes `members`, which are those of the export. An export takes them from the checkpoint, so it has none before
+/// the first checkpoint, and lacks those that were added after the last one.
+fn add_members_outside_the_checkpoint(member: &mut StoppedMember, members: &mut Vec<Member>) {
+    if members.is_empty() {
+        members.extend(member.dir.identity().initial_members.iter().map(|initial| Member {
+            name: initial.name.clone(),
+            peer_urls: initial.peer_urls.clone(),
+            is_learner: initial.is_learner,
+        }));
+    }
+    for url in read_peer_urls(&member.config, &mut member.disk).unwrap_or_default() {
+        if !members.iter().any(|known| known.peer_urls.contains(&url)) {
+            members.push(Member { peer_urls: vec![url], ..Member::default() });
+        }
+    }
+}
