@@ -87,7 +87,7 @@ restore() {
     eventually member_has_stopped "$node"
     follow_guide "$node" "3. Stop etcd on every node" 2
     command=$(guide_commands "4. Restore the snapshot on every node" |
-      sed "s/snapshot restore/& --bump-revision 1000000000 --mark-compacted/; /--name/ { s/cp1/$node/; s/${ADDRESS[cp1]}/${ADDRESS[$node]}/ }")
+      sed "/--name/ { s/cp1/$node/; s/${ADDRESS[cp1]}/${ADDRESS[$node]}/ }")
     require "restore: the snapshot is restored on $node" shell_on "$node" "$command"
     set_image "$node" "$KONTIKI_IMAGE" "$DISABLED_MANIFEST"
     list_all_members "$node"
@@ -101,11 +101,39 @@ restore() {
   check "restore: the members have equal hashes" hashes_are_equal 3
 }
 
+# Follows "Restore a backup or repair a node" in docs/guides/kubernetes.md, back to the snapshot that `restore` has saved.
+recover() {
+  local node heading="Restore a backup or repair a node" set_flags
+  kubectl create configmap after-snapshot
+  for node in "${NODES[@]}"; do follow_guide "$node" "1. Stop the API server on every node"; done
+  for node in "${NODES[@]}"; do eventually has_no_process "$node" kube-apiserver; done
+  for node in "${NODES[@]}"; do follow_guide "$node" "3. Stop etcd on every node" 1; done
+  for node in "${NODES[@]}"; do
+    eventually member_has_stopped "$node"
+    require "recover: $node is summarized" follow_guide "$node" "$heading" 1
+  done
+  for node in cp2 cp3; do on "$node" tar -cC /var/backups recovery | on cp1 tar -xC /var/backups; done
+  require "recover: the plan is written" shell_on cp1 "$(guide_commands "$heading" 2) --yes"
+  for node in cp2 cp3; do on cp1 tar -cC /var/backups recovery/plan | on "$node" tar -xC /var/backups; done
+  set_flags=$(guide_commands "$heading" 1 | grep ^flags=)
+  for node in "${NODES[@]}"; do
+    require "recover: the plan is restored on $node" shell_on "$node" "$set_flags; $(guide_commands "$heading" 3)"
+  done
+
+  for node in "${NODES[@]}"; do follow_guide "$node" "5. Start Kontiki on every node" 1; done
+  require "recover: all members are healthy" eventually etcdctl_on cp1 endpoint health --cluster
+  for node in "${NODES[@]}"; do follow_guide "$node" "6. Start the API server on every node"; done
+  require "recover: all nodes serve" eventually all_serve "${NODES[@]}"
+  check "recover: the write after the snapshot is gone" eventually kubectl create configmap after-snapshot
+  check "recover: the members have equal hashes" hashes_are_equal 3
+}
+
 create_cluster_with_etcd "$KUBERNETES_OLD"
 switch_to_kontiki
 upgrade
 repair
 restore
+recover
 start_writer
 roll_back_cluster
 check "rollback: no acknowledged write is lost" no_write_is_lost
