@@ -4,7 +4,7 @@
 #   KONTIKI_BIN=target/debug/kontiki tests/guides/disaster-recovery.sh
 #
 # The three hosts are directories, and their addresses are in a network namespace of the script's own. Shell functions
-# stand in for systemctl, sudo and rsync. Every code block of the guide must be run, and must print what the guide shows.
+# stand in for systemctl and rsync. Every code block of the guide must be run, and must print what the guide shows.
 set -euo pipefail
 if [ "${1:-}" != --isolated ]; then
   KONTIKI_BIN=$(realpath "$KONTIKI_BIN") exec timeout --signal=KILL 600 \
@@ -31,8 +31,8 @@ awk -v blocks="$scratch/blocks" '
 ' "$root/docs/guides/disaster-recovery.md"
 
 kontiki() { "$KONTIKI_BIN" "$@"; }
-sudo() { "${@:3}"; }
-rsync() { cp "$scratch/$source_host/rescued.db" "${!#}"; }
+# `follow` has put the directory of the local host into both paths, also into the one that begins with `m1:`.
+rsync() { [ "$host" = m1 ] || cp -a "${@/#"m1:$scratch/$host"/$scratch/m1}"; }
 systemctl() {
   case $1 in
     start | enable)
@@ -77,56 +77,54 @@ has_keys() { [ "$(kontiki get /app/ --prefix --keys-only "${@:2}" | grep -c /app
 write_keys() { for key in $(seq "$1" "$2"); do eventually kontiki put "/app/$key" "value $key" "${@:3}"; done; }
 revision() { kontiki get /app/1 -w json "$@" | grep -oP '"revision":\s*"?\K\d+'; }
 backup_has() { kontiki backup list --from "$scratch/backup" | grep " to $1 "; }
-field() { sed -nE "s/^$2: +//p" "$scratch/$1/summary"; }
 
-# Step 3 of "Restore the cluster": prints the host of the newest source of FOUNDING. The backup is on the host `admin`.
-choose() { # FOUNDING SOURCE...
-  local source founding ours=()
-  for source in "${@:2}"; do
-    founding=$(field "$source" Cluster | cut -d' ' -f3)
-    # Either may end in `*`, which stands for any digits.
-    if [[ $founding = $1 || $1 = $founding ]]; then ours+=("$source"); fi
-  done
-  {
-    for source in "${ours[@]}"; do
-      echo "$(field "$source" 'Last entry') $(field "$source" Revision) $source"
-    done | { grep ^term || true; } | sort -k2,2n -k4,4n | tail -n 1 | cut -d' ' -f5-
-    for source in "${ours[@]}"; do
-      if [ "$(field "$source" 'Last entry')" = unknown ]; then echo "$(field "$source" Revision) $source"; fi
-    done
-  } | sort -n | tail -n 1 | cut -d' ' -f2
+# Writes the settings of HOST. The second host has a separate WAL directory.
+configure() { # HOST
+  local url=http://10.0.0.${1#m}
+  printf '%s\n' "ETCD_NAME=$1" "ETCD_DATA_DIR=$scratch/$1/data" "ETCD_INITIAL_CLUSTER=$all_members" \
+    "ETCD_LISTEN_CLIENT_URLS=$url:2379" "ETCD_ADVERTISE_CLIENT_URLS=$url:2379" \
+    "ETCD_LISTEN_PEER_URLS=$url:2380" "ETCD_INITIAL_ADVERTISE_PEER_URLS=$url:2380" >"$scratch/$1/settings"
+  if [ "$1" = m2 ]; then echo "ETCD_WAL_DIR=$scratch/m2/wal" >>"$scratch/m2/settings"; fi
 }
 
-summarize_members() {
+wipe() { end_member "$1" KILL && rm -rf "${scratch:?}/$1"/{data,wal}; }
+
+# The three steps of "Restore the cluster".
+summarize() {
   local host
-  for host in "${hosts[@]}"; do
-    follow "$host" 'systemctl disable'
-    follow "$host" 'utl verify' 's/$/ || true/'
-    cp "$scratch/$host/output" "$scratch/$host/summary"
-  done
+  rm -rf "${scratch:?}"/m?/recovery
+  for host in "${hosts[@]}"; do follow "$host" 'recover summarize'; done
+}
+plan() { follow m1 'recover plan' "s#\$# --yes $*#"; }
+plan_without_backup() { follow m1 'recover plan' "s#$scratch/backup##; s#\$# --yes $*#"; }
+restore() {
+  local host
+  for host in "${hosts[@]}"; do follow "$host" 'recover restore'; done
+  eventually is_healthy
 }
 
-restore_from() { # HOST NUMBER
-  local host source_host=$1
-  for host in "${hosts[@]}"; do
-    [ "$host" = "$source_host" ] || follow "$host" rsync
-    follow "$host" 'snapshot restore' "s#--name m1.*2380#--name $host --initial-advertise-peer-urls http://10.0.0.${host#m}:2380#
-      s/restore-1/restore-$2/; s/before-restore/&-$2/; s/^mv .*/& || true/"
-  done
-  for host in "${hosts[@]}"; do follow "$host" 'systemctl enable'; done
-  eventually is_healthy
-  rm "$scratch"/*/rescued.db*
+plan_says() { grep -qE -- "$1" "$scratch/m1/output" || { echo "the plan does not say: $1" && false; }; }
+
+# Checks that the restore of the plan on HOST fails with MESSAGE, and leaves the member's files as they are.
+restore_is_refused() { # HOST MESSAGE
+  local before output
+  before=$(ls -A "$scratch/$1/data/member")
+  if output=$(kontiki recover restore "$scratch/m1/recovery/plan" --env-file "$scratch/$1/settings" 2>&1); then
+    echo "the restore was not refused: $output" && false
+  fi
+  grep -F -- "$2" <<<"$output"
+  [ "$(ls -A "$scratch/$1/data/member")" = "$before" ]
+}
+
+# Overwrites one byte of the first occurrence of TEXT in FILE.
+damage() { # FILE TEXT
+  printf '#' | dd of="$1" bs=1 conv=notrunc status=none seek="$(grep -obaF -- "$2" "$1" | sed -n '1s/:.*//p')"
 }
 
 mkdir "$scratch/admin"
 for host in "${hosts[@]}"; do
   mkdir "$scratch/$host"
-  url=http://10.0.0.${host#m}
-  cat >"$scratch/$host/settings" <<END
-ETCD_NAME=$host ETCD_DATA_DIR=$scratch/$host/data ETCD_INITIAL_CLUSTER=$all_members
-ETCD_LISTEN_CLIENT_URLS=$url:2379 ETCD_ADVERTISE_CLIENT_URLS=$url:2379
-ETCD_LISTEN_PEER_URLS=$url:2380 ETCD_INITIAL_ADVERTISE_PEER_URLS=$url:2380
-END
+  configure "$host"
   systemctl start
 done
 eventually is_healthy
@@ -150,45 +148,102 @@ echo ETCD_INITIAL_CLUSTER=m3=http://10.0.0.3:2380 >>"$scratch/m3/settings"
 follow m3 before-repair
 eventually has_keys 10 --endpoints=10.0.0.3:2379
 eventually is_healthy
+configure m3
 
 echo '--- Only a lagging member and a current backup survive.'
+eventually backup_has "$(revision)"
 end_member m1 KILL
-write_keys 11 30
+write_keys 11 20
+earlier_revision=$(revision)
+write_keys 21 30
 eventually backup_has "$(revision)"
 end_member admin KILL
-for host in m2 m3; do end_member "$host" KILL && rm -r "${scratch:?}/$host/data"; done
-summarize_members
-check_output m1 'utl verify'
-follow admin --snapshot-file
-check_output admin --snapshot-file
-cp "$scratch/admin/output" "$scratch/admin/summary"
-[ "$(field m1 Cluster)" = "$(field admin Cluster)" ]
-[ "$(field m1 Keys) $(field admin Keys)" = '10 30' ]
-[ "$(choose "$(field admin Cluster | cut -d' ' -f3)" "${hosts[@]}" admin)" = admin ]
-restore_from admin 1
+wipe m2
+wipe m3
+summarize
+plan
+plan_says '^Recommended source: .*/backup#1'
+plan_says 'Unknown: m2 '
+new_cluster_flag=$(grep -oE -- '--new-cluster-id=\w+' "$scratch/m1/output")
+restore
 has_keys 30
 
-echo '--- One member lags, the newest is damaged, and the third has founded a cluster with a higher term and index.'
+echo '--- The cluster is restored again, to an earlier point of a backup that has seen the first restored cluster.'
+"$KONTIKI_BIN" backup run --to "$scratch/backup" "$new_cluster_flag" &>"$scratch/admin/log" &
+echo $! >"$scratch/admin/pid"
+write_keys 31 32
+seen_revision=$(revision)
+eventually backup_has "$seen_revision"
+end_member admin KILL
+end_member m3 TERM
+restore_is_refused m3 'has already been restored'
+# Only the backup knows the revision of the wiped members.
+for host in "${hosts[@]}"; do wipe "$host"; done
+summarize
+plan --to-revision "$earlier_revision"
+restore
+has_keys 20
+[ "$(revision)" -gt "$seen_revision" ]
+
+echo '--- Two wiped members have founded an empty cluster.'
+write_keys 21 25
 end_member m1 KILL
-write_keys 31 40
-end_member m2 KILL
-end_member m3 KILL
-rm "$scratch/m2/data/member/index.db"
-rm -r "$scratch/m3/data"
-echo ETCD_INITIAL_CLUSTER=m3=http://10.0.0.3:2380 ETCD_INITIAL_CLUSTER_STATE=new >>"$scratch/m3/settings"
-for first in 101 111 121 131; do
-  host=m3 systemctl start
-  write_keys "$first" $((first + 9)) --endpoints=10.0.0.3:2379
-  end_member m3 KILL
+wipe m2
+wipe m3
+for host in m2 m3; do systemctl start; done
+eventually kontiki put /stray value --endpoints=10.0.0.2:2379
+summarize
+plan_without_backup '|| true'
+[ ! -e "$scratch/m1/recovery/plan" ]
+# The operator recognizes the founding by its keys.
+founding=$(awk '/^Founding/ { id = $2 } /Prefix: +\/app\// { print id }' "$scratch/m1/output")
+plan_without_backup --founding "${founding%:}"
+plan_says 'The writes of founding .*1 key'
+restore
+has_keys 25
+
+echo '--- Two members have lost their WAL.'
+# The next disaster damages one of these values on each host.
+for host in "${hosts[@]}"; do kontiki put "/app/$host" "marked value $host"; done
+for host in "${hosts[@]}"; do eventually has_keys 28 --endpoints="10.0.0.${host#m}:2379"; done
+for host in "${hosts[@]}"; do end_member "$host" KILL; done
+rm -r "$scratch"/m1/data/member/log "$scratch"/m2/wal/*.walseg
+summarize
+plan_without_backup
+plan_says '^Recommended source: m3'
+# A plan is verified before the old data is touched.
+cp "$scratch/m1/recovery/plan/snapshot.db" "$scratch/intact.db"
+damage "$scratch/m1/recovery/plan/snapshot.db" 'marked value'
+restore_is_refused m3 'snapshot.db is damaged'
+mv "$scratch/intact.db" "$scratch/m1/recovery/plan/snapshot.db"
+restore
+has_keys 28
+
+echo '--- Each member has a different damaged block.'
+for host in "${hosts[@]}"; do
+  end_member "$host" KILL
+  damage "$(grep -lF 'marked value' "$scratch/$host"/data/member/history/*)" "marked value $host"
 done
-summarize_members
-[ "$(field m3 Cluster)" != "$(field m1 Cluster)" ]
-[ "$(choose "$(field m1 Cluster | cut -d' ' -f3)" "${hosts[@]}")" = m2 ]
-follow m2 'snapshot export' 's/$/ || [ $? = 3 ]/'
-[ "$(grep -A3 ^Cluster: "$scratch/m2/output")" = "$(grep -A3 ^Cluster: "$scratch/m2/summary")" ]
-restore_from m2 2
-has_keys 40
-[ "$(kontiki get /app/40 --print-value-only)" = 'value 40' ]
+summarize
+plan_without_backup
+plan_says 'MISSING'
+most_keys=$(awk '$NF == "damaged" { print $(NF - 1) }' "$scratch/m1/output" | sort -n | tail -n 1)
+restore
+has_keys "$most_keys"
+
+echo '--- One host is gone, and a first plan has been written without the summaries.'
+end_member m3 KILL
+hosts=(m1 m2)
+export ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379
+summarize
+kontiki recover plan "$scratch/backup" --to-revision "$earlier_revision" --out "$scratch/m1/recovery/plan" --yes >/dev/null
+restore_is_refused m1 'has reached revision'
+plan_without_backup --gone m3 --overwrite
+plan_says 'Unknown: m3 has no summary'
+restore
+has_keys "$most_keys"
+# The data from before each restore is still there.
+kontiki utl verify "$scratch/m1/data/member/before-restore.1" 2>&1 | grep -E '^Keys: +25$'
 
 for block in "$scratch"/blocks/*.sh; do
   [ -e "$block.done" ] || { echo "this block of the guide was not run:" && cat "$block" && exit 1; }
