@@ -27,8 +27,8 @@ pub(crate) fn advice(data_dir: &Path, wal_dir: Option<&Path>) -> String {
         "The member cannot repair this damage. If it has peers with a quorum, move its files away, and start it with \
          --initial-cluster-state=existing and all members in --initial-cluster. Otherwise keep the files, and follow \
          \"Restore the cluster\" in the disaster recovery guide: `kontiki utl verify {flag}{0}` shows what is left, and \
-         `kontiki utl snapshot export --accept-data-loss {flag}{0} rescued.db` saves it. Restore that file, or a backup \
-         if that is newer",
+         `kontiki utl snapshot export --accept-data-loss {flag}{0} rescued.db` saves it. `kontiki recover` restores \
+         the newest of the members and your backups",
         data_dir.display()
     )
 }

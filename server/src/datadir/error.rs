@@ -125,8 +125,8 @@ pub enum DataDirError {
     IdentityMissing(PathBuf, Vec<String>),
     /// A snapshot restore into the directory was interrupted.
     #[error(
-        "data directory {0} contains an incomplete snapshot restore; remove the directory and restore the \
-         snapshot again"
+        "data directory {0} contains an incomplete snapshot restore; if `kontiki recover restore` has begun it, \
+         run that command again, and otherwise move the directory away and restore the snapshot again"
     )]
     IncompleteRestore(PathBuf),
     /// The identity file at the given path is invalid.
