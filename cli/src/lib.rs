@@ -65,6 +65,7 @@ mod recover;
 mod status;
 mod top;
 mod tune;
+mod undo;
 mod utl;
 
 use std::ffi::OsString;

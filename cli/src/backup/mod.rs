@@ -1,7 +1,6 @@
 //! `kontiki backup`: the arguments and the output of the commands that the `backup` crate implements.
 
 mod inspect;
-mod into_cluster;
 mod restore;
 
 use std::io::{self, IsTerminal, Write};
@@ -189,7 +188,7 @@ pub(crate) enum BackupError {
     #[error(transparent)]
     Cluster(#[from] CommandError),
     #[error(transparent)]
-    IntoCluster(#[from] into_cluster::IntoClusterError),
+    IntoCluster(#[from] crate::undo::IntoClusterError),
     #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
     FutureTime(Time),
     #[error(
@@ -294,7 +293,7 @@ fn log(level: Level, message: &str) {
 }
 
 /// Prints a result. It is not an error if the reader has gone.
-fn print(text: impl std::fmt::Display) -> Result<(), BackupError> {
+pub(crate) fn print(text: impl std::fmt::Display) -> Result<(), BackupError> {
     match crate::output::print_line(text) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(BackupError::Output(error)),
         _ => Ok(()),

@@ -11,11 +11,11 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::into_cluster::{self, IntoClusterArgs};
 use super::{BackupError, IdentityArgs, print, show_progress};
 use crate::exit;
 use crate::new_file::{self, NewFile};
 use crate::output::note;
+use crate::undo::{self, IntoClusterArgs};
 use crate::utl::restore::{NewMemberArgs, RestoreError};
 use crate::utl::summary::SourceSummary;
 
@@ -90,9 +90,7 @@ pub(crate) struct RestoreArgs {
 
 pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
     if args.live.into_cluster {
-        return into_cluster::run(&args.live, |file| {
-            rebuild(args, file, |error| Error::TemporaryFile(error).into())
-        });
+        return undo::run(&args.live, |file| rebuild(args, file, |error| Error::TemporaryFile(error).into()));
     }
     let Rebuilt { chain, revision, may_lack_writes, is_outdated, may_have_older_users, .. } =
         restore_all_keys(args)?;

@@ -28,7 +28,7 @@ use self::plan::{Action, LiveKey, Options, Step};
 use self::quotas::{QuotaError, Quotas};
 use self::selection::{OTHER_DESTINATIONS, Selection};
 use self::write::{StopCause, Tally};
-use super::{BackupError, print, show_progress};
+use crate::backup::{BackupError, print, show_progress};
 use crate::cluster::{self, CommandError};
 use crate::connection::ConnectionArgs;
 use crate::exit::{self, PARTIAL};
@@ -41,10 +41,10 @@ const LISTED_KEYS_MAX: usize = 20;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Restore into a running cluster")]
-pub(super) struct IntoClusterArgs {
+pub(crate) struct IntoClusterArgs {
     /// Write the selected keys to the cluster at --endpoints, instead of creating a data directory
     #[arg(long, requires = "selected", conflicts_with_all = OTHER_DESTINATIONS)]
-    pub(super) into_cluster: bool,
+    pub(crate) into_cluster: bool,
 
     #[command(flatten)]
     selection: Selection,
@@ -128,7 +128,7 @@ impl IntoClusterError {
 }
 
 /// Runs the command. `rebuild` writes the chosen state to a file as a snapshot.
-pub(super) fn run(
+pub(crate) fn run(
     args: &IntoClusterArgs,
     rebuild: impl FnOnce(&File) -> Result<Rebuilt, BackupError>,
 ) -> Result<ExitCode, BackupError> {
