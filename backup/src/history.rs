@@ -4,14 +4,13 @@
 //! no segment has: those before the first segment of a chain, and those of a segment that is damaged or missing.
 
 use bytes::Bytes;
-use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::read::{self, Database};
 use futures_util::StreamExt;
 use net::pb::mvccpb::KeyValue;
 
 use crate::catalog::{Chain, SnapshotName};
 use crate::error::Error;
-use crate::keys::for_each_version;
+use crate::keys::{compaction_revision, for_each_version};
 use crate::rebuild::snapshot_error;
 use crate::target::Target;
 use crate::time::Time;
@@ -154,10 +153,7 @@ impl Search<'_> {
             Ok::<_, read::Error>(())
         })?;
         self.searched = last;
-        let meta = database.rows("meta")?;
-        let rows = ["finishedCompactRev", "scheduledCompactRev"].map(|name| meta.get(name.as_bytes()));
-        let compacted = rows.into_iter().filter_map(|row| Some(RowKey::parse(row?)?.0.0)).max();
-        if let Some(compacted) = compacted.filter(|&compacted| compacted > first) {
+        if let Some(compacted) = compaction_revision(database)?.filter(|&compacted| compacted > first) {
             self.gaps.compacted.push(format!(
                 "Chain {chain} may lack versions from the revisions {first} to {}, which had been compacted.",
                 last.min(compacted - 1)

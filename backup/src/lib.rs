@@ -7,7 +7,8 @@
 //! - [`run()`] follows a cluster and writes the backup.
 //! - [`list`] and [`verify`] inspect a backup, and a [`Removal`] deletes one of its chains.
 //! - [`rebuild`] combines a snapshot and the segments after it into a new snapshot file, which the usual
-//!   restore then turns into a data directory. [`SavedKeys`] takes individual keys from that file.
+//!   restore then turns into a data directory.
+//! - An [`Extract`] takes some keys and their deletions from a backup or a snapshot file, as [`SavedKeys`].
 //! - [`history()`] lists the versions of one key.
 //! - A target with [`Recipients`] encrypts what it writes, and one with [`Identities`] decrypts what it reads.
 //!
@@ -21,6 +22,7 @@ mod codec;
 mod deletion;
 mod download;
 mod error;
+mod extract;
 mod history;
 mod inspect;
 mod keys;
@@ -46,9 +48,10 @@ mod undecrypted;
 
 pub use codec::{Identities, KeyError, Recipients};
 pub use error::Error;
+pub use extract::{Extract, ExtractError, IsSelected};
 pub use history::{HistoryGaps, SavedVersion, history};
 pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
-pub use keys::{SavedKey, SavedKeys};
+pub use keys::{LastVersion, SavedDeletion, SavedKey, SavedKeys, ValueDigest};
 pub use rebuild::{Rebuilt, rebuild};
 pub use remove::Removal;
 pub use run::{Level, ReadTls, RunOptions, run};

@@ -11,7 +11,7 @@ use crate::ReportProgress;
 use crate::catalog::{AUTH_INTERVAL, AuthState, Chain, SegmentName, SnapshotName, Unwatched};
 use crate::error::Error;
 use crate::merge::{Contents, MergeError, Merger, UNKNOWN_LEASE_TTL_SECONDS};
-use crate::segment::Position;
+use crate::segment::{Change, Position};
 use crate::select::{RestorePoint, candidates};
 use crate::spool::snapshot_revision;
 use crate::target::Target;
@@ -104,7 +104,9 @@ pub async fn rebuild(
     if target.has_identities() && !snapshot.is_encrypted {
         warnings.push(format!("The snapshot {} is not encrypted.", target.url_of(&snapshot.path())));
     }
-    let reached = replay(target, chain, snapshot, point, &mut merger, progress).await?;
+    let mut add = |change: &Change| merger.add(change).map_err(Error::Output);
+    let reached =
+        replay(target, chain, (snapshot.revision, snapshot.time), point, &mut add, progress).await?;
     let may_lack_writes =
         matches!(point, RestorePoint::Time(time) if time.since(reached.complete) > UNCERTAINTY_MAX);
     match point {
@@ -296,7 +298,7 @@ pub(crate) fn snapshot_error(target: &Target, name: &SnapshotName, error: read::
 }
 
 /// The last revision that a replay has added.
-struct Reached {
+pub(crate) struct Reached {
     revision: i64,
     time: Time,
     /// No later revision was acknowledged before this time.
@@ -305,18 +307,17 @@ struct Reached {
     behind_since: Option<Time>,
 }
 
-/// Adds the revisions after `snapshot` up to `point`.
-async fn replay(
+/// Passes the revisions after `start` to `add`, up to `point`. The backup had received revision `start` at `time`.
+pub(crate) async fn replay(
     target: &Target,
     chain: &Chain,
-    snapshot: &SnapshotName,
+    (start, time): (i64, Time),
     point: RestorePoint,
-    merger: &mut Merger<'_>,
+    add: &mut dyn FnMut(&Change) -> Result<(), Error>,
     progress: ReportProgress<'_>,
 ) -> Result<Reached, Error> {
-    let SnapshotName { revision, time, .. } = *snapshot;
-    let mut reached = Reached { revision, time, complete: time, behind_since: None };
-    let names = chain.segments_after(snapshot.revision);
+    let mut reached = Reached { revision: start, time, complete: time, behind_since: None };
+    let names = chain.segments_after(start);
     let mut segments = target.segments(names).enumerate();
     let mut previous: Option<Position> = None;
     while point != RestorePoint::Revision(reached.revision) {
@@ -343,11 +344,11 @@ async fn replay(
                 target.damaged(&name.path(), "it does not continue the segment before it"),
             ));
         }
-        for change in segment.changes.iter().filter(|change| change.revision() > snapshot.revision) {
+        for change in segment.changes.iter().filter(|change| change.revision() > start) {
             if !point.includes_change(change) {
                 return Ok(Reached { complete: Time(change.absent_ms), ..reached });
             }
-            merger.add(change).map_err(Error::Output)?;
+            add(change)?;
             (reached.revision, reached.time) = (change.revision(), Time(change.received_ms));
             let absent = Time(change.absent_ms);
             reached.behind_since = (reached.time.since(absent) > UNCERTAINTY_MAX).then_some(absent);

@@ -26,7 +26,8 @@ use crate::segment::{Change, Segment};
 use crate::spool::Spool;
 use crate::target::SnapshotFile;
 use crate::{
-    Error, Identities, Rebuilt, Recipients, Removal, RestorePoint, Target, Time, list, rebuild, verify,
+    Error, Extract, Identities, Rebuilt, Recipients, Removal, RestorePoint, Target, Time, list, rebuild,
+    verify,
 };
 
 /// Returns the revision that is written at second `revision`. Revision 3 has the same key twice, lease 7 has a TTL
@@ -189,6 +190,48 @@ impl Backup {
 fn open<T>(file: &[u8], work: impl FnOnce(&Database<'_>) -> T) -> T {
     let read_at = |buffer: &mut [u8], at: u64| (&file[at as usize..]).read_exact(buffer);
     work(&Database::open(&read_at, file.len() as u64, false).unwrap())
+}
+
+/// Returns the revisions of the deletions that an extract of the whole chain has, its last revision and its warnings.
+fn extract_deletions(backup: &Backup) -> (Vec<i64>, i64, usize) {
+    let extract = block_on(Extract::of_chain(&backup.target, None, &|_| true, &mut |_, _, _| {})).unwrap();
+    (extract.saved.deletions.into_keys().collect(), extract.last_revision, extract.warnings.len())
+}
+
+#[test]
+fn extract_of_a_chain_passes_damage_if_a_snapshot_follows_and_otherwise_ends_before_it() {
+    assert_eq!(extract_deletions(&Backup::new()), (vec![3, 9], 10, 0));
+    let damaged = |path: fn(&Chain) -> String| {
+        let backup = Backup::new();
+        backup.edit(&path(&backup.chain), |bytes| bytes.truncate(10));
+        extract_deletions(&backup)
+    };
+    assert_eq!(damaged(|chain| chain.snapshots[0].path()), (vec![3, 9], 10, 1));
+    assert_eq!(damaged(|chain| chain.segments[2].path()), (vec![3, 9], 10, 1));
+    assert_eq!(damaged(|chain| chain.segments[5].path()), (vec![3], 7, 1));
+}
+
+#[test]
+fn extract_of_a_point_names_the_keys_that_were_written_after_it() {
+    let (backup, file) = (Backup::new(), tempfile::tempfile().unwrap());
+    let extract = block_on(async {
+        let rebuilt =
+            rebuild(&backup.target, RestorePoint::Revision(4), None, &file, &mut |_, _, _| {}).await?;
+        Extract::of_rebuilt(
+            &backup.target,
+            &rebuilt,
+            &file,
+            &|key| key.starts_with(b"key-"),
+            &mut |_, _, _| {},
+        )
+        .await
+    });
+    let saved = extract.unwrap().saved;
+    assert_eq!(Vec::from_iter(saved.keys.into_keys()), ["key-2", "key-4"]);
+    assert_eq!(
+        Vec::from_iter(saved.last_versions.into_keys()),
+        ["key-10", "key-2", "key-4", "key-5", "key-6"]
+    );
 }
 
 #[test]

@@ -17,7 +17,8 @@ use net::pb::mvccpb::KeyValue;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::backup::{BackupError, IdentityArgs, describe_undecrypted, show_progress};
+use crate::backup::{BackupError, describe_undecrypted};
+use crate::backup_source::{IdentityArgs, show_progress};
 use crate::cluster::{self, CommandError, RequestError};
 use crate::connection::ConnectionArgs;
 use crate::output::{Format, OutputArgs, Progress, note, print_line, table};

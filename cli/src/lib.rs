@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `kontiki put`, `get`, `del`, `watch` | Write, read, delete and watch the keys of a running cluster. |
 //! | `kontiki history` | Lists the versions of a key in a cluster or a backup. |
+//! | `kontiki undo` | Brings deleted or overwritten keys back, from the cluster's history, a backup or a snapshot. |
 //! | `kontiki status` | Shows the state of each member, and whether the cluster is healthy. |
 //! | `kontiki top` | Shows the busiest clients and key prefixes. |
 //! | `kontiki du` | Shows the number and size of the keys under each prefix. |
@@ -43,6 +44,7 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod backup;
+mod backup_source;
 mod bench;
 mod chart;
 mod check_config;
@@ -163,7 +165,7 @@ enum Command {
     /// Delete a key or a range of keys.
     ///
     /// The command prints the revision of the deletion. Until the history is compacted, the keys
-    /// can still be read at the revision before it.
+    /// can still be read at the revision before it, and "kontiki undo" can bring them back.
     #[command(verbatim_doc_comment, after_help = kv::DEL_EXAMPLES)]
     Del(kv::DelArgs),
 
@@ -181,6 +183,21 @@ enum Command {
     /// The exit status is 3 if a part of the backup is damaged, missing or encrypted to another key.
     #[command(verbatim_doc_comment, after_help = history::EXAMPLES)]
     History(history::HistoryArgs),
+
+    /// Bring back keys that were deleted or overwritten by mistake.
+    ///
+    /// The command reads the cluster's own history, which reaches back to the last compaction, or
+    /// the backup or snapshot file in --from. It lists the deletions of the selected keys, and undoes
+    /// those that you choose. It creates only keys that are absent, so newer writes stay. With
+    /// --to-revision or --to-time, it sets the keys back to that point instead, which overwrites
+    /// newer values.
+    ///
+    /// The command shows its changes, and asks before it writes. It skips keys that have or had a
+    /// lease, leaves out any key that changes meanwhile, and stops before the cluster reaches its
+    /// quota. It lists what it has left out, and then exits with status 3, or with 1 if it could
+    /// write no key. The status is also 3 if --from may lack later keys.
+    #[command(verbatim_doc_comment, after_help = undo::EXAMPLES)]
+    Undo(Box<undo::UndoArgs>),
 
     /// Show the state of each member, and whether the cluster is healthy.
     ///
@@ -319,6 +336,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Del(args)) => kv::del(&args).unwrap_or_else(report_command_error),
         Ok(Command::Watch(args)) => kv::watch(&args).unwrap_or_else(report_command_error),
         Ok(Command::History(args)) => history::run(&args).unwrap_or_else(report_error),
+        Ok(Command::Undo(args)) => undo::run(&args).unwrap_or_else(report_error),
         Ok(Command::Status(args)) => status::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Top(args)) => top::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Du(args)) => du::run(&args).unwrap_or_else(report_command_error),

@@ -9,20 +9,20 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ::backup::{Identities, Level, Recipients, Removal, RunOptions, Target, Time};
+use ::backup::{Level, Recipients, Removal, RunOptions, Target, Time};
 use clap::{Args, Subcommand};
 use rustix::fs::Mode;
 use server::telemetry::logging::printable_document;
 
+use crate::backup_source::{FutureTime, IdentityArgs, show_progress};
 use crate::cluster::CommandError;
 use crate::confirm::{NotConfirmed, confirm};
 use crate::connection::{ConnectionArgs, ConnectionError};
 use crate::exit;
 use crate::new_file::NewFileError;
-use crate::output::{Progress, printable};
+use crate::output::printable;
+use crate::undo::UndoError;
 use crate::utl::restore::RestoreError;
-
-pub(crate) use restore::parse_time;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -95,10 +95,9 @@ pub(crate) enum Command {
     /// --initial-cluster-token. A data directory is never overwritten. TMPDIR needs room for two
     /// snapshots.
     ///
-    /// With --into-cluster, the command shows how the selected keys differ from the chosen point,
-    /// asks for confirmation, and sets them back. It skips keys that have or had a lease, leaves out
-    /// any key that changes after the comparison, and stops before the cluster reaches its quota.
-    /// It then exits with status 3, or with 1 if it has changed nothing.
+    /// With --into-cluster, the command sets the selected keys of a running cluster back to the chosen
+    /// point, as "kontiki undo" does with --to-revision or --to-time. That overwrites newer values.
+    /// To get deleted keys back and keep all newer writes, use "kontiki undo" without a point.
     #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Restore(Box<restore::RestoreArgs>),
 }
@@ -160,21 +159,6 @@ pub(crate) struct RemoveArgs {
     identities: IdentityArgs,
 }
 
-/// The flags with which a command reads an encrypted backup. The command must have the flag `--from`.
-#[derive(Debug, Args)]
-pub(crate) struct IdentityArgs {
-    /// Decrypt the backup with the private keys in this file from age-keygen; may be repeated
-    #[arg(long, value_name = "FILE", requires = "from")]
-    identity: Vec<PathBuf>,
-}
-
-impl IdentityArgs {
-    /// Opens the backup at `url` for reading.
-    pub(crate) fn open(&self, url: &str) -> Result<Target, ::backup::Error> {
-        Ok(Target::open(url)?.with_identities(Identities::load(&self.identity)?))
-    }
-}
-
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
     #[error(transparent)]
@@ -188,9 +172,9 @@ pub(crate) enum BackupError {
     #[error(transparent)]
     Cluster(#[from] CommandError),
     #[error(transparent)]
-    IntoCluster(#[from] crate::undo::IntoClusterError),
-    #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
-    FutureTime(Time),
+    Undo(#[from] UndoError),
+    #[error(transparent)]
+    FutureTime(#[from] FutureTime),
     #[error(
         "with this --bump-revision, the cluster would start at revision {start}, but the backup shows that clients \
          may have seen revision {highest}. They would miss changes without noticing. Replace --bump-revision and \
@@ -293,19 +277,10 @@ fn log(level: Level, message: &str) {
 }
 
 /// Prints a result. It is not an error if the reader has gone.
-pub(crate) fn print(text: impl std::fmt::Display) -> Result<(), BackupError> {
+fn print(text: impl std::fmt::Display) -> Result<(), BackupError> {
     match crate::output::print_line(text) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(BackupError::Output(error)),
         _ => Ok(()),
-    }
-}
-
-/// Returns a function that shows the progress of one step after another.
-pub(crate) fn show_progress() -> impl FnMut(&'static str, u64, u64) {
-    let mut current: Option<(&str, Progress)> = None;
-    move |step, done, total| {
-        current.take_if(|(shown, _)| *shown != step);
-        current.get_or_insert_with(|| (step, Progress::new(step))).1.update(done, total);
     }
 }
 

@@ -7,15 +7,13 @@ use std::process::ExitCode;
 
 use ::backup::{Error, Rebuilt, RestorePoint, Time};
 use clap::{ArgAction, Args, value_parser};
-use jiff::Timestamp;
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
 
-use super::{BackupError, IdentityArgs, print, show_progress};
+use super::{BackupError, print};
+use crate::backup_source::{IdentityArgs, describe_choice, parse_to_time, restore_point, show_progress};
 use crate::exit;
 use crate::new_file::{self, NewFile};
 use crate::output::note;
-use crate::undo::{self, IntoClusterArgs};
+use crate::undo::IntoClusterArgs;
 use crate::utl::restore::{NewMemberArgs, RestoreError};
 use crate::utl::summary::SourceSummary;
 
@@ -54,8 +52,7 @@ pub(crate) struct RestoreArgs {
     to_revision: Option<i64>,
 
     /// Restore no write after this time: 2026-03-01T14:29:59Z, "2026-03-01 15:29:59" (local) or "5m ago"
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, Time::now(), TimeZone::system()))]
-    #[arg(group = "point")]
+    #[arg(long, value_name = "TIME", value_parser = parse_to_time, group = "point")]
     to_time: Option<Time>,
 
     /// Use only this chain, as numbered by "kontiki backup list"
@@ -90,7 +87,8 @@ pub(crate) struct RestoreArgs {
 
 pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
     if args.live.into_cluster {
-        return undo::run(&args.live, |file| rebuild(args, file, |error| Error::TemporaryFile(error).into()));
+        let point = restore_point(args.to_revision, args.to_time)?;
+        return Ok(args.live.run(args.identities.open(&args.from)?, args.chain, point)?);
     }
     let Rebuilt { chain, revision, may_lack_writes, is_outdated, may_have_older_users, .. } =
         restore_all_keys(args)?;
@@ -181,79 +179,25 @@ fn rebuild(
     file: &File,
     failure: impl Fn(io::Error) -> BackupError,
 ) -> Result<Rebuilt, BackupError> {
-    let point = match (args.to_revision, args.to_time) {
-        (Some(revision), _) => RestorePoint::Revision(revision),
-        (None, Some(time)) if time > Time::now() => return Err(BackupError::FutureTime(time)),
-        (None, Some(time)) => RestorePoint::Time(time),
-        (None, None) => RestorePoint::Latest,
-    };
+    let point = restore_point(args.to_revision, args.to_time)?;
     let target = args.identities.open(&args.from)?;
     let rebuilt = client::block_on(::backup::rebuild(&target, point, args.chain, file, &mut show_progress()));
     let rebuilt = rebuilt.map_err(|error| match error {
         Error::Output(error) => failure(error),
         error => error.into(),
     })?;
-    let Rebuilt { chain, revision, time, warnings, .. } = &rebuilt;
-    print(format_args!("Chose revision {revision} of chain {chain}, which the backup received at {time}."))?;
-    for warning in warnings.iter().chain(rebuilt.member_warnings.iter().filter(|_| !args.live.into_cluster)) {
+    print(describe_choice(&rebuilt))?;
+    for warning in rebuilt.warnings.iter().chain(&rebuilt.member_warnings) {
         note(format_args!("warning: {warning}"));
     }
     Ok(rebuilt)
-}
-
-/// The reason why a point in time cannot be parsed.
-#[derive(Debug, PartialEq, thiserror::Error)]
-pub(crate) enum TimeError {
-    #[error(transparent)]
-    Duration(#[from] humantime::DurationError),
-    #[error("expected a time such as 2026-03-01T14:29:59Z, \"2026-03-01 15:29:59\" or \"5m ago\"")]
-    Syntax,
-    #[error("the local clock skipped or repeated this time; add the offset from UTC, such as +01:00")]
-    Ambiguous,
-}
-
-/// Parses a time with an offset, a date and time in `zone`, or a duration before `now`. It rounds down.
-pub(crate) fn parse_time(text: &str, now: Time, zone: TimeZone) -> Result<Time, TimeError> {
-    if let Some(duration) = text.strip_suffix(" ago") {
-        return Ok(now.minus(humantime::parse_duration(duration)?));
-    }
-    // `date --rfc-3339` and `date '+%F %T %z'` are accepted too.
-    let timestamp = match text.parse().or_else(|_| Timestamp::strptime("%F %T %z", text)) {
-        Ok(timestamp) => timestamp,
-        Err(_) => {
-            let local: DateTime = text.parse().map_err(|_| TimeError::Syntax)?;
-            zone.to_ambiguous_timestamp(local).unambiguous().map_err(|_| TimeError::Ambiguous)?
-        }
-    };
-    Ok(Time(timestamp.as_millisecond()))
 }
 
 #[cfg(test)]
 mod tests {
     use clap::error::ErrorKind;
 
-    use super::*;
     use crate::tests::parse_line;
-
-    #[test]
-    fn times_are_parsed_in_each_format_and_ambiguous_ones_are_rejected() {
-        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-        let expected = Time(1_772_375_399_000);
-        let parse = |text| parse_time(text, Time(expected.0 + 300_000), zone.clone());
-        for text in [
-            "2026-03-01T14:29:59Z",
-            "2026-03-01T14:29:59.0009Z",
-            "2026-03-01 16:29:59+02:00",
-            "2026-03-01 16:29:59 +0200",
-            "2026-03-01 15:29:59",
-            "5m ago",
-        ] {
-            assert_eq!(parse(text), Ok(expected), "{text}");
-        }
-        for text in ["", "yesterday", "5 ago", "2026-10-25 02:30:00", "2026-03-29 02:30:00"] {
-            assert!(parse(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn flags_that_contradict_each_other_are_rejected() {

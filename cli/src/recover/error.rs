@@ -9,6 +9,7 @@ use server::datadir::DataDirError;
 use super::members::MembersError;
 use super::rank::RankError;
 use super::settings::SettingsError;
+use crate::backup_source::FutureTime;
 use crate::confirm::NotConfirmed;
 use crate::new_file::NewFileError;
 use crate::utl::export::ExportToolError;
@@ -49,8 +50,8 @@ pub(crate) enum RecoverError {
          it with `kontiki utl snapshot restore --skip-hash-check`"
     )]
     NoHash(PathBuf),
-    #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
-    FutureTime(::backup::Time),
+    #[error(transparent)]
+    FutureTime(#[from] FutureTime),
     #[error("cannot use the backup {0}: {1}")]
     Backup(String, ::backup::Error),
     #[error(

@@ -11,7 +11,7 @@ use super::error::RecoverError;
 use super::files::{Data, JsonFile, Summary};
 use super::source::{Contents, Kind, Member, Source, Unreadable, modified_ms};
 use super::summarize::export_path;
-use crate::backup::show_progress;
+use crate::backup_source::show_progress;
 use crate::output::note;
 use crate::utl::summary::SourceSummary;
 

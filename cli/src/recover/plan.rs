@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use ::backup::{RestorePoint, Time, safe_revision};
 use clap::{Args, value_parser};
 use engine::snapshot::bbolt::read::check_hash;
-use jiff::tz::TimeZone;
 
 use super::error::RecoverError;
 use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, Plan, create_directory};
@@ -17,7 +16,7 @@ use super::gather::Findings;
 use super::rank::{self, Limits};
 use super::source::{Kind, Source, recorded_hash};
 use super::{members, report};
-use crate::backup::parse_time;
+use crate::backup_source::{parse_to_time, restore_point};
 use crate::confirm::confirm;
 use crate::new_file::{NewFile, remove_if_interrupted};
 use crate::output::{Progress, note, print_line};
@@ -50,7 +49,7 @@ pub(crate) struct PlanArgs {
     to_revision: Option<i64>,
 
     /// Restore a backup without the writes after this time, such as 2026-03-01T14:29:59Z or "5m ago"
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, Time::now(), TimeZone::system()))]
+    #[arg(long, value_name = "TIME", value_parser = parse_to_time)]
     to_time: Option<Time>,
 
     /// Decrypt the backups with the private keys in this file from age-keygen; may be repeated
@@ -71,12 +70,7 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
     for name in [PLAN_FILE, PLAN_SNAPSHOT] {
         NewFile::check(&args.out.join(name), args.overwrite)?;
     }
-    let point = match (args.to_revision, args.to_time) {
-        (Some(revision), _) => RestorePoint::Revision(revision),
-        (None, Some(time)) if time > Time::now() => return Err(RecoverError::FutureTime(time)),
-        (None, Some(time)) => RestorePoint::Time(time),
-        (None, None) => RestorePoint::Latest,
-    };
+    let point = restore_point(args.to_revision, args.to_time)?;
     let findings = Findings::gather(&args.sources, point, &args.identity)?;
     show(&report::sources(&findings))?;
     let foundings = rank::foundings(&findings.sources);

@@ -1,18 +1,15 @@
-//! Compares the keys of a backup with those of a cluster, and decides what happens to each. It does no I/O.
+//! Compares the wanted versions of keys with those of the cluster, and decides what happens to each key. It does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ::backup::SavedKey;
+use ::backup::{LastVersion, SavedKey, SavedKeys, ValueDigest};
 use bytes::Bytes;
 use clap::Args;
 
-use super::selection::OTHER_DESTINATIONS;
-
-/// The operator's choices for a restore into a cluster.
+/// The operator's choices for an undo.
 #[derive(Clone, Copy, Debug, Default, Args)]
-#[group(requires = "into_cluster", conflicts_with_all = OTHER_DESTINATIONS)]
 pub(super) struct Options {
-    /// Create the missing keys, but leave all existing ones as they are
+    /// Create the keys of the chosen point that are missing, but leave all existing ones as they are
     #[arg(long, conflicts_with = "delete_new_keys")]
     only_missing: bool,
 
@@ -20,7 +17,7 @@ pub(super) struct Options {
     #[arg(long)]
     delete_new_keys: bool,
 
-    /// Accept a backup of a cluster with another ID
+    /// Accept the data of a cluster with another ID
     #[arg(long)]
     pub(super) allow_other_cluster: bool,
 
@@ -42,49 +39,132 @@ pub(super) struct Options {
 pub(super) struct LiveKey {
     pub(super) mod_revision: i64,
     pub(super) lease: i64,
-    /// Whether the value is the same as in the backup.
-    pub(super) has_saved_value: bool,
+    pub(super) digest: ValueDigest,
 }
 
-/// The action that a restore takes for one key.
+/// The versions that the operator wants back.
+#[derive(Debug)]
+pub(super) struct Wanted {
+    /// The version of each key, or `None` if its value has been compacted.
+    pub(super) keys: BTreeMap<Bytes, Option<SavedKey>>,
+    pub(super) existing: ExistingKeys,
+    /// The revision after which no write is in `keys`, if such a write counts as missing. It does not if the operator
+    /// has ruled out all later writes, by naming the last deletion or by having new keys deleted.
+    pub(super) lacks_writes_after: Option<i64>,
+}
+
+/// The treatment of the selected keys that the cluster has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ExistingKeys {
+    Keep,
+    /// The wanted versions replace newer ones.
+    SetBack,
+    /// The wanted versions replace newer ones, and all other keys are deleted.
+    SetBackOrDelete,
+}
+
+impl Wanted {
+    /// Returns the keys that existed at `point`, which must be the point of `saved`.
+    pub(super) fn at_point(saved: &SavedKeys, point: i64, options: Options) -> Wanted {
+        let existing = if options.only_missing {
+            ExistingKeys::Keep
+        } else if options.delete_new_keys {
+            ExistingKeys::SetBackOrDelete
+        } else {
+            ExistingKeys::SetBack
+        };
+        Wanted {
+            keys: saved.keys.iter().map(|(key, version)| (key.clone(), Some(*version))).collect(),
+            existing,
+            lacks_writes_after: (!options.delete_new_keys).then_some(point),
+        }
+    }
+
+    /// Decides about one key. Returns `None` if the undo does not concern it.
+    fn action(&self, key: &Bytes, last: Option<&LastVersion>, live: Option<&LiveKey>) -> Option<Action> {
+        match (self.keys.get(key), live) {
+            (Some(Some(saved)), None) => Some(action_for_absent(saved, last)),
+            (Some(Some(saved)), Some(live)) => Some(self.action_for_existing(saved, live)),
+            (Some(None), None) => Some(Action::SkipCompacted),
+            (Some(None), Some(_)) => Some(Action::KeepChanged),
+            (None, None) => (last?.revision > self.lacks_writes_after?).then_some(Action::SkipLater),
+            (None, Some(live)) => match self.existing {
+                ExistingKeys::Keep => None,
+                ExistingKeys::SetBack => Some(Action::KeepNew),
+                ExistingKeys::SetBackOrDelete if live.lease != 0 => Some(Action::SkipLeased),
+                ExistingKeys::SetBackOrDelete => Some(Action::Delete),
+            },
+        }
+    }
+
+    fn action_for_existing(&self, saved: &SavedKey, live: &LiveKey) -> Action {
+        if saved.digest == live.digest && saved.lease == live.lease {
+            Action::KeepEqual
+        } else if self.existing == ExistingKeys::Keep {
+            Action::KeepChanged
+        } else if saved.lease != 0 || live.lease != 0 {
+            Action::SkipLeased
+        } else {
+            Action::Replace
+        }
+    }
+}
+
+fn action_for_absent(saved: &SavedKey, last: Option<&LastVersion>) -> Action {
+    if saved.lease != 0 {
+        Action::SkipLeased
+    } else if last.is_some_and(|last| last.digest != saved.digest) {
+        Action::CreateOlder
+    } else {
+        Action::Create
+    }
+}
+
+/// The action that an undo takes for one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Action {
     Create,
+    /// The key is absent, and its last value was another one than the wanted one.
+    CreateOlder,
     Replace,
     Delete,
-    /// The key has a lease in the backup or in the cluster. Without its lease, it would never expire. With it, it
+    /// The key has a lease in the source or in the cluster. Without its lease, it would never expire. With it, it
     /// could bring back a lock that its owner has released. Only the owner can know, so the key is left alone.
     SkipLeased,
+    /// The key was deleted at the revision of the compaction, which has removed its value.
+    SkipCompacted,
+    /// The key is absent, and was written only after the wanted versions.
+    SkipLater,
     KeepChanged,
     KeepNew,
     KeepEqual,
 }
 
 impl Action {
-    fn choose(saved: Option<&SavedKey>, live: Option<&LiveKey>, options: Options) -> Action {
-        let (saved_lease, live_lease) = (saved.map_or(0, |key| key.lease), live.map_or(0, |key| key.lease));
-        match (saved, live) {
-            (Some(_), Some(live)) if live.has_saved_value && saved_lease == live_lease => Action::KeepEqual,
-            (None, _) if !options.delete_new_keys => Action::KeepNew,
-            (Some(_), Some(_)) if options.only_missing => Action::KeepChanged,
-            _ if saved_lease != 0 || live_lease != 0 => Action::SkipLeased,
-            (None, _) => Action::Delete,
-            (_, None) => Action::Create,
-            _ => Action::Replace,
-        }
-    }
-
     /// Returns a verb, and the reason for it.
     pub(super) fn words(self) -> (&'static str, &'static str) {
         match self {
             Action::Create => ("Create", "missing from the cluster"),
-            Action::Replace => ("Replace", "changed since then"),
+            Action::CreateOlder => ("Create", "missing, but had a newer value before the last deletion"),
+            Action::Replace => ("Replace", "changed since then; the newer value is overwritten"),
             Action::Delete => ("Delete", "created since then"),
             Action::SkipLeased => ("Skip", "attached to a lease, then or now"),
+            Action::SkipCompacted => ("Skip", "the value has been compacted"),
+            Action::SkipLater => ("Skip", "missing, but written only later"),
             Action::KeepChanged => ("Keep", "changed since then"),
             Action::KeepNew => ("Keep", "created since then"),
             Action::KeepEqual => ("Keep", "unchanged"),
         }
+    }
+
+    /// Returns whether the action destroys a value that the cluster has.
+    pub(super) fn overwrites(self) -> bool {
+        matches!(self, Action::Replace | Action::Delete)
+    }
+
+    /// Returns whether the cluster lacks the last value of the key after the action.
+    pub(super) fn loses_a_value(self) -> bool {
+        !matches!(self, Action::Create | Action::KeepChanged | Action::KeepNew | Action::KeepEqual)
     }
 }
 
@@ -98,24 +178,22 @@ pub(super) struct Step {
     pub(super) mod_revision: i64,
 }
 
-/// Returns one step for each key, sorted by action and then by key.
+/// Returns one step for each key that the undo concerns, sorted by action and then by key.
 pub(super) fn plan(
-    saved: &BTreeMap<Bytes, SavedKey>,
+    wanted: &Wanted,
+    last_versions: &BTreeMap<Bytes, LastVersion>,
     live: &BTreeMap<Bytes, LiveKey>,
-    options: Options,
 ) -> Vec<Step> {
     let step = |key: &Bytes| {
-        let (saved, live) = (saved.get(key), live.get(key));
-        let mod_revision = live.map_or(0, |live| live.mod_revision);
-        Step {
-            action: Action::choose(saved, live, options),
+        Some(Step {
+            action: wanted.action(key, last_versions.get(key), live.get(key))?,
             key: key.clone(),
-            saved: saved.copied(),
-            mod_revision,
-        }
+            saved: wanted.keys.get(key).copied().flatten(),
+            mod_revision: live.get(key).map_or(0, |live| live.mod_revision),
+        })
     };
-    let new_keys = live.keys().filter(|key| !saved.contains_key(*key));
-    let mut steps: Vec<Step> = saved.keys().chain(new_keys).map(step).collect();
+    let keys: BTreeSet<&Bytes> = wanted.keys.keys().chain(last_versions.keys()).chain(live.keys()).collect();
+    let mut steps: Vec<Step> = keys.into_iter().filter_map(step).collect();
     steps.sort_by_key(|step| step.action);
     steps
 }
@@ -125,7 +203,9 @@ pub(super) fn plan(
 /// An object is usually created after those that it refers to. The garbage collector of Kubernetes would delete a
 /// Pod that came back before its ReplicaSet.
 pub(super) fn writes(mut steps: Vec<Step>) -> Vec<Step> {
-    steps.retain(|step| matches!(step.action, Action::Create | Action::Replace | Action::Delete));
+    steps.retain(|step| {
+        matches!(step.action, Action::Create | Action::CreateOlder | Action::Replace | Action::Delete)
+    });
     steps.sort_by_key(|step| step.saved.map_or(i64::MAX, |saved| saved.create_revision));
     steps
 }
@@ -134,22 +214,35 @@ pub(super) fn writes(mut steps: Vec<Step>) -> Vec<Step> {
 mod tests {
     use super::*;
 
-    fn saved(create_revision: i64, lease: i64) -> SavedKey {
+    const POINT: i64 = 8;
+
+    fn saved(create_revision: i64, lease: i64) -> Option<SavedKey> {
         let mut key = SavedKey::default();
-        (key.create_revision, key.lease) = (create_revision, lease);
-        key
+        key.create_revision = create_revision;
+        key.lease = lease;
+        key.digest = ValueDigest::of(b"old");
+        Some(key)
+    }
+
+    fn live(value: &str, lease: i64) -> LiveKey {
+        LiveKey { mod_revision: 9, lease, digest: ValueDigest::of(value.as_bytes()) }
+    }
+
+    fn wanted(keys: BTreeMap<Bytes, Option<SavedKey>>, existing: ExistingKeys) -> Wanted {
+        Wanted { keys, existing, lacks_writes_after: Some(POINT) }
     }
 
     #[test]
     fn key_with_a_lease_on_either_side_is_never_written() {
-        let options = Options { delete_new_keys: true, ..Options::default() };
         for other in [None, Some(0), Some(7), Some(8)] {
-            for (then, now, has_saved_value) in
-                [false, true].into_iter().flat_map(|same| [(Some(7), other, same), (other, Some(7), same)])
+            for (then, now, value) in ["old", "new"]
+                .into_iter()
+                .flat_map(|value| [(Some(7), other, value), (other, Some(7), value)])
             {
                 let then = BTreeMap::from_iter(then.map(|lease| ("k".into(), saved(2, lease))));
-                let now = now.map(|lease| ("k".into(), LiveKey { mod_revision: 9, lease, has_saved_value }));
-                let steps = writes(plan(&then, &BTreeMap::from_iter(now), options));
+                let now = BTreeMap::from_iter(now.map(|lease| ("k".into(), live(value, lease))));
+                let steps =
+                    writes(plan(&wanted(then, ExistingKeys::SetBackOrDelete), &BTreeMap::new(), &now));
                 assert!(steps.is_empty(), "{steps:?}");
             }
         }
@@ -157,16 +250,30 @@ mod tests {
 
     #[test]
     fn options_choose_the_writes_which_follow_the_order_of_creation() {
-        let then =
-            [("a", 5), ("b", 4), ("c", 3), ("d", 2)].map(|(key, at)| (key.into(), saved(at, 0))).into();
-        let live = |has_saved_value| LiveKey { mod_revision: 9, lease: 0, has_saved_value };
-        let now =
-            [("0", false), ("b", false), ("d", true)].map(|(key, same)| (key.into(), live(same))).into();
-        let written = |options| -> Vec<u8> {
-            writes(plan(&then, &now, options)).into_iter().flat_map(|step| step.key).collect()
+        let then = [("a", 5), ("b", 4), ("c", 3), ("d", 2)].map(|(key, at)| (key.into(), saved(at, 0)));
+        let now = [("0", "new"), ("b", "new"), ("d", "old")]
+            .map(|(key, value)| (key.into(), live(value, 0)))
+            .into();
+        let written = |existing| -> Vec<u8> {
+            let steps = plan(&wanted(then.clone().into(), existing), &BTreeMap::new(), &now);
+            writes(steps).into_iter().flat_map(|step| step.key).collect()
         };
-        assert_eq!(written(Options::default()), b"cba");
-        assert_eq!(written(Options { only_missing: true, ..Options::default() }), b"ca");
-        assert_eq!(written(Options { delete_new_keys: true, ..Options::default() }), b"cba0");
+        assert_eq!(written(ExistingKeys::SetBack), b"cba");
+        assert_eq!(written(ExistingKeys::Keep), b"ca");
+        assert_eq!(written(ExistingKeys::SetBackOrDelete), b"cba0");
+    }
+
+    #[test]
+    fn absent_key_that_was_written_after_the_point_is_never_passed_over_silently() {
+        let action = |version: Option<Option<SavedKey>>, revision, value: &str| {
+            let last = LastVersion { revision, digest: ValueDigest::of(value.as_bytes()), is_deleted: true };
+            let keys = BTreeMap::from_iter(version.map(|version| ("k".into(), version)));
+            wanted(keys, ExistingKeys::SetBack).action(&"k".into(), Some(&last), None)
+        };
+        assert_eq!(action(None, POINT + 1, "new"), Some(Action::SkipLater));
+        assert_eq!(action(None, POINT, "old"), None);
+        assert_eq!(action(Some(saved(2, 0)), POINT + 1, "new"), Some(Action::CreateOlder));
+        assert_eq!(action(Some(saved(2, 0)), POINT + 1, "old"), Some(Action::Create));
+        assert_eq!(action(Some(None), POINT, "old"), Some(Action::SkipCompacted));
     }
 }

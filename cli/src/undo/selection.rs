@@ -1,4 +1,4 @@
-//! Decides which keys a restore into a cluster concerns, and reads their current versions.
+//! Decides which keys an undo concerns, and reads them from the cluster.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -16,7 +16,6 @@ use crate::kv::{KeyRange, Pages};
 use crate::output::{Progress, printable};
 
 #[derive(Debug, Args)]
-#[group(requires = "into_cluster", conflicts_with_all = OTHER_DESTINATIONS)]
 #[command(group = clap::ArgGroup::new("selected").multiple(true))]
 pub(super) struct Selection {
     /// Restore the keys that start with this prefix; may be repeated
@@ -37,9 +36,6 @@ pub(super) struct Selection {
     #[arg(value_parser = clap::builder::StringValueParser::new().map(|root| format!("/{root}/").replace("//", "/")))]
     kubernetes_prefix: String,
 }
-
-/// The arguments of a restore to a data directory or a file, which always restores all keys.
-pub(super) const OTHER_DESTINATIONS: [&str; 3] = ["NewMemberArgs", "snapshot_file", "auto_bump_revision"];
 
 /// An empty prefix is far more often an unset shell variable than a wish to set every key back.
 fn parse_key(text: OsString) -> Result<Bytes, &'static str> {
@@ -101,10 +97,30 @@ impl Selection {
         self.prefix.first().map_or_else(exact, |prefix| KeyRange::prefix(prefix))
     }
 
-    /// Visits the selected keys of the cluster. A key that is selected in several ways is visited several times.
+    /// Returns ranges that together contain each selected key once. For a namespace, they also contain other keys.
+    pub(super) fn covering_ranges(&self) -> Vec<KeyRange> {
+        let mut prefixes: BTreeSet<Bytes> = self.prefix.iter().cloned().collect();
+        if !self.kubernetes_namespace.is_empty() {
+            prefixes.insert(self.kubernetes_prefix.clone().into());
+        }
+        self.disjoint_ranges(prefixes)
+    }
+
+    /// Returns the ranges of `prefixes` and of the exact keys, without those that another one contains.
+    fn disjoint_ranges(&self, prefixes: BTreeSet<Bytes>) -> Vec<KeyRange> {
+        let mut prefixes = Vec::from_iter(prefixes);
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+        let mut exact: BTreeSet<Bytes> = self.exact_keys().collect();
+        exact.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
+        let ranges = prefixes.iter().map(|prefix| KeyRange::prefix(prefix));
+        ranges.chain(exact.into_iter().map(KeyRange::single)).collect()
+    }
+
+    /// Visits the selected keys that the cluster has at `revision`. If that is 0, each page has the newest keys.
     pub(super) async fn read_cluster<E: From<CommandError>>(
         &self,
         connection: &Connection,
+        revision: i64,
         mut visit: impl FnMut(&KeyValue) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut prefixes: BTreeSet<Bytes> = self.prefix.iter().cloned().collect();
@@ -115,11 +131,10 @@ impl Selection {
                 prefixes.extend(self.namespace_prefix(&kv.key).map(Bytes::copy_from_slice));
                 Ok::<_, E>(())
             };
-            scan(connection, RangeRequest { keys_only: true, ..root.request() }, add).await?;
+            scan(connection, RangeRequest { keys_only: true, revision, ..root.request() }, add).await?;
         }
-        let ranges = prefixes.iter().map(|prefix| KeyRange::prefix(prefix));
-        for range in ranges.chain(self.exact_keys().map(KeyRange::single)) {
-            scan(connection, range.request(), &mut visit).await?;
+        for range in self.disjoint_ranges(prefixes) {
+            scan(connection, RangeRequest { revision, ..range.request() }, &mut visit).await?;
         }
         Ok(())
     }
@@ -138,4 +153,21 @@ async fn scan<E: From<CommandError>>(
         page.kvs.iter().try_for_each(&mut visit)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_that_is_selected_in_several_ways_is_in_one_range() {
+        let selection = Selection {
+            prefix: ["b/", "a/x/", "a/", "a/y/", "/registry/pods/"].map(Bytes::from).into(),
+            exact_key: ["a/k", "c", "c"].map(Bytes::from).into(),
+            kubernetes_namespace: vec!["shop".into()],
+            kubernetes_prefix: kubernetes::ROOT.into(),
+        };
+        let starts: Vec<Bytes> = selection.covering_ranges().into_iter().map(|range| range.key).collect();
+        assert_eq!(starts, ["/registry/", "a/", "b/", "c"]);
+    }
 }

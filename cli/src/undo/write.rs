@@ -24,7 +24,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The reason why the writing has ended early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StopCause {
-    #[error("a signal has interrupted the restore")]
+    #[error("a signal has interrupted the command")]
     Signal,
     #[error("cannot handle signals: {0}")]
     Handler(std::io::Error),

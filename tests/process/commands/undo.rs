@@ -1,4 +1,4 @@
-//! Checks the commands that find and undo a mistake: `history` and `backup restore --into-cluster`.
+//! Checks the commands that find and undo a mistake: `history`, `undo` and `backup restore --into-cluster`.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -97,6 +97,122 @@ impl<'a> Setup<'a> {
         };
         Ok(outcome.stdout.lines().map(describe).collect::<Result<Vec<_>>>()?.join(", "))
     }
+}
+
+test_against_each_server!(chosen_deletions_are_undone_from_the_history_and_newer_writes_stay);
+
+fn chosen_deletions_are_undone_from_the_history_and_newer_writes_stay(
+    tools: &Tools,
+    binary: &Binary,
+) -> Result<()> {
+    let setup @ Setup { shell, server, .. } = &Setup::start(tools, binary, &[])?;
+    shell.kontiki("undo --prefix k --yes")?.fails_with("no deleted key");
+    let lease = pb::LeaseGrantRequest { id: 7, ttl: 3600 };
+    expect_ok::<pb::LeaseGrantResponse>(
+        Client::open(server.client())?.call("/etcdserverpb.Lease/LeaseGrant", &lease),
+    )?;
+    // The deletions have the revisions 7, 9 and 12.
+    setup.run(&["put ka 1", "put kb 1", "put kold 1", "put ka 2", "put l 1", "del kold"])?;
+    setup.run(&["put klock 1 --lease 7", "del k m", "put kb 3", "put kheld 1 --lease 7"])?;
+    shell.etcdctl("lease revoke 7")?;
+    shell.etcdctl("compaction 6 --physical")?;
+
+    shell.kontiki("undo --prefix k --dry-run")?.succeeds().mentions("omits 1 deletion");
+    shell.kontiki("undo --prefix k --yes")?.fails_with("--deleted-at").mentions("9        3        1  ka");
+    shell.kontiki("undo --prefix k --deleted-at 2-9 --yes")?.fails_with("before revision 6");
+    shell.kontiki("undo --prefix k --prefix typo --deleted-at 9 --yes")?.fails_with("--prefix typo");
+    assert_eq!(shell.revision()?, 12);
+
+    // The history has been read by the time of the question, so a compaction no longer matters.
+    let mut waiting = Terminal::until(shell, "undo --prefix k --prefix ka", "or all:")?;
+    shell.etcdctl("compaction 12 --physical")?;
+    waiting.answer("8\n9\ny\n")?.exits_partially_with("skips 1 key").mentions("from the list");
+    assert_eq!(setup.contents("''")?, "ka 2 kb 3");
+
+    setup.run(&["put ka 4", "undo --exact-key ka --to-revision 13 --yes"])?;
+    shell.kontiki("undo --exact-key ka --to-revision 11 --yes")?.fails_with("only the revisions 12 to 15");
+    setup.run(&["del k --prefix"])?;
+    enable_auth(shell)?;
+    shell.etcdctl("role grant-permission reader readwrite k --prefix --user root:pw")?;
+    shell.kontiki("undo --prefix l --yes --user reader:pw")?.fails_with("permission denied");
+    shell
+        .kontiki("undo --prefix k --deleted-at 13- --yes --user reader:pw")?
+        .succeeds()
+        .mentions("Changed 2 keys");
+    shell.kontiki("get ka --print-value-only --user reader:pw")?.prints("2\n");
+    Ok(())
+}
+
+test_against_each_server!(nothing_is_written_if_a_compaction_removes_the_history);
+
+fn nothing_is_written_if_a_compaction_removes_the_history(tools: &Tools, binary: &Binary) -> Result<()> {
+    /// The end of a request for a watch from revision 1, in fragments.
+    const WATCH_REQUEST: &[u8] = b"\x18\x01\x40\x01";
+    let setup @ Setup { shell, server, .. } = &Setup::start(tools, binary, &[])?;
+    setup.run(&["put ka 1", "put kb 1", "del k --prefix"])?;
+    let address = server.client();
+    let compact = move |_: &TcpStream| expect_ok(Client::open(address)?.compact(4, true)).map(drop);
+    let proxy = tools.with(format!("--endpoints={}", start_proxy(address, WATCH_REQUEST, compact)?));
+    proxy.kontiki("undo --prefix k --yes")?.fails_with("compacted while it was being read");
+    shell
+        .kontiki("undo --prefix k --yes")?
+        .fails_with("removed the value of 2 keys")
+        .mentions("  ka\n  kb\n");
+    assert_eq!(shell.revision()?, 4);
+    Ok(())
+}
+
+test_against_each_server!(snapshot_brings_back_what_the_cluster_lacks_and_says_what_it_cannot_know);
+
+fn snapshot_brings_back_what_the_cluster_lacks_and_says_what_it_cannot_know(
+    tools: &Tools,
+    binary: &Binary,
+) -> Result<()> {
+    let setup @ Setup { shell, target, .. } = &Setup::start(tools, binary, &[])?;
+    let file = target.path().join("nightly.db");
+    setup.run(&["put ka 1", "put kb 1", "put kold 1", "del kold"])?;
+    shell.etcdctl(&format!("snapshot save {}", file.display()))?;
+    let undo = format!("undo --prefix k --yes --from {}", file.display());
+    setup.run(&["put klate 1", "del k --prefix", "put kb 2"])?;
+    shell.kontiki(&undo)?.exits_partially_with("only later):\n  klate\n");
+    assert_eq!(setup.contents("k")?, "ka 1 kb 2");
+    shell.kontiki(&undo)?.fails_with("--deleted-at");
+
+    setup.run(&["del ka"])?;
+    shell.etcdctl("compaction 10 --physical")?;
+    shell.kontiki(&undo)?.exits_partially_with("the revisions 6 to 9");
+    shell.kontiki(&format!("{undo} --deleted-at 5"))?.succeeds();
+    assert_eq!(setup.contents("k")?, "ka 1 kb 2 kold 1");
+
+    let other = Setup::start(tools, binary, &["--initial-cluster-token=other"])?;
+    other.shell.kontiki(&undo)?.fails_with("--allow-other-cluster");
+    let mut bytes = fs::read(&file)?;
+    bytes[9000] ^= 1;
+    fs::write(&file, bytes)?;
+    shell.kontiki(&undo)?.fails_with("expected sha256");
+    Ok(())
+}
+
+#[test]
+fn backup_has_the_last_values_and_a_point_names_what_it_lacks() -> Result<()> {
+    let tools = Tools::find()?;
+    let setup @ Setup { shell, .. } = &Setup::start(&tools, &without_fsync(subject::kontiki()?), &[])?;
+    setup.run(&["put ka 1", "put kb 1", "put kc 1"])?;
+    setup.back_up(&["put ka 2", "put klate 1", "del k --prefix", "put kb 2"])?;
+    shell.etcdctl("compaction 8 --physical")?;
+    // Only the cluster's history has this key.
+    setup.run(&["put klast 1", "del klast"])?;
+
+    let flags = format!("{} --prefix k --yes", setup.backup_flags());
+    shell
+        .kontiki(&format!("backup restore {flags} --into-cluster --to-revision 4 --dry-run"))?
+        .exits_partially_with("only later):\n  klast\n  klate\n")
+        .mentions("before the last deletion):\n  ka\n")
+        .mentions("is overwritten):\n  kb\n")
+        .mentions("overwrites or deletes 1 newer value");
+    shell.kontiki(&format!("undo {flags}"))?.succeeds().mentions("Changed 3 keys");
+    assert_eq!(setup.contents("k")?, "ka 2 kb 2 kc 1 klate 1");
+    Ok(())
 }
 
 test_against_each_server!(only_confirmed_keys_without_leases_or_later_changes_are_restored, etcd: #[ignore = "is slow"]);

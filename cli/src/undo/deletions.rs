@@ -1,0 +1,342 @@
+//! Lists the deletions that an undo can reverse, and finds the keys of those that the operator chooses. It does no I/O.
+//!
+//! A backup or a snapshot file does not have the deletions after its end. The keys that it has and the cluster lacks
+//! stand in for them, as one more row of the list. Only a range without an end includes that row.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use ::backup::{SavedKey, Time};
+use bytes::Bytes;
+
+use super::plan::{ExistingKeys, Wanted};
+use super::source::Reading;
+use crate::output::{counted, printable, table};
+
+/// The number of deletions that are listed, except in a dry run.
+const LISTED_DELETIONS_MAX: usize = 20;
+
+/// A range of revisions whose deletions are to be undone. A bound that is `None` is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Choice {
+    first: Option<i64>,
+    last: Option<i64>,
+}
+
+impl Choice {
+    const ALL: Choice = Choice { first: None, last: None };
+}
+
+impl FromStr for Choice {
+    type Err = ChoiceError;
+
+    fn from_str(text: &str) -> Result<Choice, ChoiceError> {
+        if text == "all" {
+            return Ok(Choice::ALL);
+        }
+        let revision = |text: &str| text.trim().parse::<i64>().map_err(|_| ChoiceError::Syntax);
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let first = revision(first)?;
+        let last = if last.is_empty() { None } else { Some(revision(last)?) };
+        if last.is_some_and(|last| last < first) {
+            return Err(ChoiceError::Syntax);
+        }
+        Ok(Choice { first: Some(first), last })
+    }
+}
+
+/// The reason why a choice of deletions cannot be undone.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ChoiceError {
+    #[error("expected a revision such as 4711, a range such as 4711-4750 or 4711-, or all")]
+    Syntax,
+    #[error(
+        "the source lacks the deletions before revision {0}. Choose later ones, or give a backup or a snapshot file \
+         that reaches further back with --from"
+    )]
+    BeforeStart(i64),
+    #[error(
+        "the source ends at revision {0}, so it cannot tell later deletions apart. To bring back all keys that it has \
+         and the cluster lacks, choose {next}-",
+        next = .0 + 1
+    )]
+    AfterEnd(i64),
+    #[error("none of the selected keys was deleted at those revisions. Choose a revision from the list")]
+    NoDeletion,
+    #[error(
+        "nothing was written, because the source has no deleted key to bring back. Check the spelling of the keys, or \
+         choose another source with or without --from. To get overwritten values back, give --to-revision"
+    )]
+    NothingDeleted,
+}
+
+/// One deletion after which the cluster still lacks keys without a lease.
+struct Row<'a> {
+    /// The revision of the deletion. For the deletions after the end of the source, it is the first possible one.
+    revision: i64,
+    time: Option<Time>,
+    keys: usize,
+    /// The number of keys that are absent and had no lease.
+    missing: usize,
+    first_missing: &'a Bytes,
+}
+
+/// The deletions of the selected keys.
+pub(super) struct Deletions<'a> {
+    reading: &'a Reading,
+    /// The rows of the list, oldest first.
+    rows: Vec<Row<'a>>,
+    /// The number of deletions that have no row. Most of them are leases that have ended.
+    unlisted: u64,
+}
+
+impl<'a> Deletions<'a> {
+    pub(super) fn new(reading: &'a Reading) -> Deletions<'a> {
+        let mut deletions = Deletions { reading, rows: Vec::new(), unlisted: 0 };
+        for (&revision, deletion) in &reading.saved.deletions {
+            let keys: Vec<_> = deletion.keys.iter().map(|(key, version)| (key, *version)).collect();
+            deletions.add(revision, deletion.time, &keys);
+        }
+        let later: Vec<_> = deleted_later(reading).collect();
+        if !later.is_empty() {
+            deletions.add(reading.last_revision + 1, None, &later);
+        }
+        deletions
+    }
+
+    fn add(&mut self, revision: i64, time: Option<Time>, keys: &[(&'a Bytes, Option<SavedKey>)]) {
+        let live = &self.reading.live;
+        let mut missing = keys.iter().filter(|(key, version)| {
+            !live.contains_key(*key) && version.is_none_or(|version| version.lease == 0)
+        });
+        match missing.next() {
+            Some(&(first_missing, _)) => {
+                self.rows.push(Row {
+                    revision,
+                    time,
+                    keys: keys.len(),
+                    missing: 1 + missing.count(),
+                    first_missing,
+                });
+            }
+            None => self.unlisted += 1,
+        }
+    }
+
+    /// Returns the choice of the only row, if there is exactly one.
+    pub(super) fn only_choice(&self) -> Option<Choice> {
+        let [row] = &self.rows[..] else { return None };
+        self.later_choice().or(Some(Choice { first: Some(row.revision), last: Some(row.revision) }))
+    }
+
+    /// Returns the choice of all deletions if the list is empty. The plan for them shows why no key can be written.
+    pub(super) fn choice_without_rows(&self) -> Option<Choice> {
+        self.rows.is_empty().then_some(Choice::ALL)
+    }
+
+    /// Returns the choice of the deletions after the end of the source, if they have a row.
+    pub(super) fn later_choice(&self) -> Option<Choice> {
+        let row = self.rows.last().filter(|row| row.revision > self.reading.last_revision)?;
+        Some(Choice { first: Some(row.revision), last: None })
+    }
+
+    /// Returns the versions that the deletions of `choice` have removed. Of several deletions of a key, the last counts.
+    pub(super) fn wanted(&self, choice: Choice) -> Result<Wanted, ChoiceError> {
+        let Reading { ref saved, last_revision, is_copy, .. } = *self.reading;
+        let first = choice.first.unwrap_or(saved.first_revision);
+        if first < saved.first_revision && saved.first_revision > 1 {
+            return Err(ChoiceError::BeforeStart(saved.first_revision));
+        }
+        if is_copy && (first > last_revision + 1 || choice.last.is_some_and(|last| last > last_revision)) {
+            return Err(ChoiceError::AfterEnd(last_revision));
+        }
+        let mut keys = BTreeMap::new();
+        for (_, deletion) in saved.deletions.range(first..=choice.last.unwrap_or(i64::MAX)) {
+            keys.extend(deletion.keys.iter().cloned());
+        }
+        let includes_later = is_copy && choice.last.is_none();
+        if includes_later {
+            keys.extend(deleted_later(self.reading).map(|(key, version)| (key.clone(), version)));
+        }
+        if keys.is_empty() {
+            return Err(if self.rows.is_empty() {
+                ChoiceError::NothingDeleted
+            } else {
+                ChoiceError::NoDeletion
+            });
+        }
+        Ok(Wanted {
+            keys,
+            existing: ExistingKeys::Keep,
+            lacks_writes_after: includes_later.then_some(last_revision),
+        })
+    }
+
+    /// Returns the list, and sentences about what is not in it. Unless `lists_all` is set, it has only the largest rows.
+    pub(super) fn describe(&self, lists_all: bool) -> String {
+        let (first, last) = (self.reading.saved.first_revision, self.reading.last_revision);
+        let mut lines = vec![if self.reading.is_copy {
+            format!("The source has the revisions {first} to {last}.")
+        } else if first > 1 {
+            format!(
+                "The history has the revisions {first} to {last}. Earlier ones are compacted, and need --from."
+            )
+        } else {
+            format!("The history has the revisions {first} to {last}.")
+        }];
+        let mut listed: Vec<&Row<'_>> = self.rows.iter().collect();
+        if !lists_all {
+            listed.sort_by_key(|row| Reverse((row.revision > last, row.missing, row.revision)));
+            listed.truncate(LISTED_DELETIONS_MAX);
+            listed.sort_by_key(|row| row.revision);
+        }
+        if !listed.is_empty() {
+            lines.push(self.table(&listed));
+        }
+        if self.later_choice().is_some() {
+            lines.push(format!(
+                "The row {}- has the keys that the source has and the cluster lacks. The source cannot know when or \
+                 why they were deleted.",
+                last + 1
+            ));
+        }
+        if listed.len() < self.rows.len() {
+            lines.push(format!(
+                "These are the largest of {} deletions, which begin at revision {}. --dry-run lists them all.",
+                self.rows.len(),
+                self.rows[0].revision
+            ));
+        }
+        if self.unlisted > 0 {
+            let deletions = counted(self.unlisted, "deletion");
+            lines.push(format!("The list omits {deletions} whose keys had a lease or exist again."));
+        }
+        lines.join("\n")
+    }
+
+    fn table(&self, rows: &[&Row<'_>]) -> String {
+        let mut header = vec!["REVISION", "DELETED", "MISSING", "FIRST KEY"];
+        let has_times = rows.iter().any(|row| row.time.is_some());
+        if has_times {
+            header.insert(3, "TIME");
+        }
+        let cells = |row: &&Row<'_>| {
+            let open_end = if row.revision > self.reading.last_revision { "-" } else { "" };
+            let mut cells =
+                vec![format!("{}{open_end}", row.revision), row.keys.to_string(), row.missing.to_string()];
+            if has_times {
+                cells.push(row.time.map_or("unknown".to_owned(), |time| time.to_string()));
+            }
+            cells.push(printable(row.first_missing));
+            cells
+        };
+        table(&header, &[0, 1, 2], rows.iter().map(cells))
+    }
+}
+
+/// Returns the keys that the source has at its end, and that the cluster lacks.
+fn deleted_later(reading: &Reading) -> impl Iterator<Item = (&Bytes, Option<SavedKey>)> {
+    let absent = reading.saved.keys.iter().filter(|(key, _)| !reading.live.contains_key(*key));
+    absent.map(|(key, version)| (key, Some(*version)))
+}
+
+#[cfg(test)]
+mod tests {
+    use ::backup::{SavedKeys, ValueDigest};
+    use net::pb::mvccpb::KeyValue;
+
+    use super::super::plan::LiveKey;
+    use super::*;
+
+    /// Returns a backup with one revision for each word, from 2 on. `a=x` is a write, and `a` a deletion. The value
+    /// `lock` has a lease. The cluster has the keys in `live`.
+    fn backup(first_revision: i64, versions: &str, live: &[&'static str]) -> Reading {
+        let mut saved = SavedKeys::new(first_revision).unwrap();
+        let mut last_revision = 1;
+        for word in versions.split_whitespace() {
+            last_revision += 1;
+            let (key, value) = word.split_once('=').unwrap_or((word, ""));
+            let kv = KeyValue {
+                key: key.to_owned().into(),
+                value: value.to_owned().into(),
+                mod_revision: last_revision,
+                version: i64::from(!value.is_empty()),
+                lease: i64::from(value == "lock"),
+                ..KeyValue::default()
+            };
+            saved.add(&kv, None).unwrap();
+        }
+        let state = LiveKey { mod_revision: 99, lease: 0, digest: ValueDigest::default() };
+        Reading {
+            saved,
+            live: live.iter().map(|key| (Bytes::from(*key), state)).collect(),
+            cluster_id: 1,
+            point: None,
+            last_revision,
+            is_copy: true,
+            gap: None,
+            may_lack_writes: false,
+        }
+    }
+
+    fn chosen(reading: &Reading, choice: &str) -> Result<String, ChoiceError> {
+        let wanted = Deletions::new(reading).wanted(choice.parse()?)?;
+        let describe = |(key, version): (&Bytes, &Option<SavedKey>)| {
+            let value = version.map_or("?".into(), |version| reading.saved.value(&version).unwrap());
+            format!("{}={}", printable(key), printable(&value))
+        };
+        Ok(wanted.keys.iter().map(describe).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn last_chosen_deletion_of_a_key_gives_its_value() {
+        let reading = backup(1, "a=1 a=2 a a=3 b=1 b a a=4 c=1", &["c"]);
+        for (choice, expected) in [
+            ("4", "a=2"),
+            ("4-7", "a=2 b=1"),
+            ("0-8", "a=3 b=1"),
+            ("7-", "a=4 b=1"),
+            ("11-", "a=4"),
+            ("all", "a=4 b=1"),
+        ] {
+            assert_eq!(chosen(&reading, choice).as_deref(), Ok(expected), "{choice}");
+        }
+    }
+
+    #[test]
+    fn choice_that_the_source_cannot_satisfy_is_rejected() {
+        let reading = backup(4, "a=1 b=1 a b c=1", &[]);
+        assert_eq!(chosen(&reading, "4-5").as_deref(), Ok("a=? b=1"));
+        assert_eq!(chosen(&reading, "3-5"), Err(ChoiceError::BeforeStart(4)));
+        assert_eq!(chosen(&reading, "6"), Err(ChoiceError::NoDeletion));
+        for choice in ["7", "5-7", "8-"] {
+            assert_eq!(chosen(&reading, choice), Err(ChoiceError::AfterEnd(6)), "{choice}");
+        }
+        for choice in ["", "-", "-5", "5-4", "5--6", "x", "4-5-6"] {
+            assert_eq!(chosen(&reading, choice), Err(ChoiceError::Syntax), "{choice}");
+        }
+        assert_eq!(chosen(&backup(1, "a=1", &["a"]), "all"), Err(ChoiceError::NothingDeleted));
+    }
+
+    #[test]
+    fn ended_leases_and_keys_that_exist_again_leave_no_choice_to_make() {
+        let only_choice =
+            |live| Deletions::new(&backup(1, "l=lock l a=1 a b=1 b b=2 c=1", live)).only_choice();
+        assert_eq!(only_choice(&["b", "c"]), "5".parse().ok());
+        assert_eq!(only_choice(&["a", "b"]), "10-".parse().ok());
+        assert_eq!(only_choice(&["a", "b", "c"]), None);
+        assert_eq!(only_choice(&["b"]), None);
+    }
+
+    #[test]
+    fn long_list_is_shortened_and_says_where_it_begins() {
+        let versions: Vec<String> = (0..30).map(|number| format!("k{number}=1 k{number}")).collect();
+        let reading = backup(1, &versions.join(" "), &[]);
+        let rows = |list: &str| list.lines().filter(|line| line.contains("  k")).count();
+        let list = Deletions::new(&reading).describe(false);
+        assert_eq!(rows(&list), LISTED_DELETIONS_MAX);
+        assert!(list.contains("30 deletions, which begin at revision 3."), "{list}");
+        assert_eq!(rows(&Deletions::new(&reading).describe(true)), 30);
+    }
+}
