@@ -134,11 +134,10 @@ echo $! >"$scratch/admin/pid"
 
 echo '--- Keys are deleted by mistake.'
 write_keys 1 10
-eventually backup_has "$(revision)"
-before_mistake=$(date -u +%FT%T.%3NZ)
 kontiki del /app/ --prefix
-eventually backup_has "$(revision)"
-follow admin --into-cluster "s/2026-[^ ]*/$before_mistake/; s/$/ --yes/"
+kontiki put /app/1 newer
+follow admin 'kontiki undo' 's/$/ --yes/'
+[ "$(kontiki get /app/1 --print-value-only)" = newer ]
 has_keys 10
 
 echo '--- One member loses its identity file, and had been started with only itself in its list.'
