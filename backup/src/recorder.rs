@@ -130,6 +130,11 @@ impl Recorder {
         self.sealed.chain
     }
 
+    /// Returns the identifier of the founding whose revisions the chain holds, or 0 if it is unknown.
+    pub(crate) fn founding_id(&self) -> u64 {
+        self.sealed.founding_id
+    }
+
     /// Returns the sequence number of the next segment.
     pub(crate) fn next_sequence(&self) -> u64 {
         self.next_sequence

@@ -38,6 +38,8 @@ pub struct StatusReport {
     pub shedding: Option<StuckReport>,
     /// Whether this member serves no keys yet, because it has not caught up since it started.
     pub is_starting: bool,
+    /// The data that this member has lost, until another member has supplied it.
+    pub data_loss: Option<DataLoss>,
     /// The active alarms of all members.
     pub alarms: Vec<AlarmReport>,
     /// The size of the store.
@@ -57,14 +59,29 @@ pub struct StatusReport {
     pub usage: UsageReport,
     /// The background verification of the data on disk.
     pub scrub: ScrubReport,
-    /// The latest report of a backup process, or `None` if there has been none since the member started.
+    /// The latest report about a backup of this member's founding, or `None` if there has been none since the member
+    /// started.
     pub backup: Option<ReceivedBackup>,
     /// The expiry of each certificate file, in the version that the member has loaded.
     pub certificates: Vec<CertificateExpiry>,
+    /// The reasons why the TLS files on disk cannot be reloaded, each of which names its files.
+    pub tls_reload_errors: Vec<String>,
+}
+
+/// The kind of data that a member has lost. The names are those of the label `kind` of `kontiki_repair_in_progress`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DataLoss {
+    /// Entries or votes are lost, as they also are with an empty data directory. The member does not vote until a leader
+    /// has repaired it.
+    Wal,
+    /// The index or the history is damaged. The member still votes, and needs a snapshot from any intact member.
+    Store,
 }
 
 /// The part of a [`StatusReport`] that anyone may read, as served by `GET /status/health`. It says why a member
-/// cannot serve, even if that member refuses calls or cannot check a password.
+/// cannot serve, even if that member refuses calls or cannot check a password. It must reveal no more about the member's
+/// state than `/metrics` does, which needs no user either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthSummary {
     /// The name of this member.
@@ -79,13 +96,20 @@ pub struct HealthSummary {
     /// Whether this member serves no keys yet, because it has not caught up since it started.
     #[serde(default)]
     pub is_starting: bool,
+    /// The data that this member has lost, until another member has supplied it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_loss: Option<DataLoss>,
+    /// Whether the TLS files on disk cannot be reloaded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_tls_reload_failing: bool,
 }
 
 impl From<StatusReport> for HealthSummary {
     fn from(report: StatusReport) -> HealthSummary {
-        let StatusReport { name, member_id, members, shedding, is_starting, .. } = report;
+        let is_tls_reload_failing = !report.tls_reload_errors.is_empty();
+        let StatusReport { name, member_id, members, shedding, is_starting, data_loss, .. } = report;
         let stuck = members.into_iter().find(|member| member.id == member_id).and_then(|own| own.stuck);
-        HealthSummary { name, member_id, stuck, shedding, is_starting }
+        HealthSummary { name, member_id, stuck, shedding, is_starting, data_loss, is_tls_reload_failing }
     }
 }
 
@@ -109,6 +133,11 @@ pub struct RaftReport {
     pub leader_changes: u64,
     /// Whether this member has lost acknowledged entries and is fetching them from the leader.
     pub is_recovering: bool,
+    /// The number of voters. A member knows it even if its list of members is damaged.
+    pub voters: u64,
+    /// The number of voters, including this member, that have recently reported that they are repairing or verifying
+    /// their data.
+    pub repairing_voters: u64,
 }
 
 /// One member of the cluster, as the reporting member sees it.
@@ -130,6 +159,10 @@ pub struct MemberReport {
     /// Whether this follower has been silent for an election timeout or is repairing its data. Only the leader
     /// knows it. A process that hangs is inactive although its connections stay open.
     pub is_inactive: bool,
+    /// Whether the member has recently reported that it is repairing or verifying its data.
+    pub is_repairing: bool,
+    /// Whether the process at the member's peer URL runs, but belongs to another founding or another cluster.
+    pub is_of_other_founding: bool,
     /// The cause, if the member has recently reported that it is stuck.
     pub stuck: Option<StuckReport>,
     /// The number of committed entries that this follower has not acknowledged. Only the leader knows it, and
@@ -170,6 +203,8 @@ pub struct AlarmReport {
 pub struct StoreReport {
     /// The current revision.
     pub revision: i64,
+    /// A higher revision that a backup process has seen before the cluster was emptied or restored, if there is one.
+    pub fallen_from_revision: Option<i64>,
     /// The revision of the last compaction, or -1 if there has been none.
     pub compact_revision: i64,
     /// The number of keys at the current revision.
@@ -223,7 +258,7 @@ pub struct ScrubReport {
 
 /// The progress of a backup process, which it sends to `POST /status/backup` on every member every few seconds.
 ///
-/// A member keeps only the latest report, and only in memory. The JSON text may be at most
+/// A member keeps only the latest report about each founding, and only in memory. The JSON text may be at most
 /// 4 KiB long.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupReport {
@@ -235,6 +270,12 @@ pub struct BackupReport {
     pub snapshot_unix_ms: u64,
     /// The place to which the backup is written, such as `s3://bucket/prefix`. It must contain no credentials.
     pub target: String,
+    /// The founding whose data the backup holds, in hexadecimal, or `0` if it is unknown. Version 0.1.0 sends none.
+    #[serde(default)]
+    pub founding_id: Option<String>,
+    /// The highest revision in the target's backups of stores that have been restored, emptied or replaced, or 0.
+    #[serde(default)]
+    pub abandoned_revision: i64,
 }
 
 /// A [`BackupReport`] that a member has received.

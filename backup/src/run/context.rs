@@ -3,9 +3,12 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use bytes::Bytes;
 use client::{Client, Endpoint, TlsConfig};
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use net::status::BackupReport;
 use tokio::time::sleep;
 
 use super::member::{Member, within};
@@ -113,6 +116,14 @@ impl<'a> Context<'a> {
             }
         }
         client.clone()
+    }
+
+    /// Sends `report` to the status page of each endpoint. Failures are ignored, because etcd has no such page.
+    pub(super) async fn send_report(&self, report: &BackupReport, token: Option<&str>) {
+        let json = Bytes::from(serde_json::to_vec(report).expect("a report can be serialized"));
+        let client = self.current_client();
+        let post = |endpoint| client.http(endpoint, "/status/backup", token, Some(json.clone()));
+        join_all(client.endpoints.iter().map(post)).await;
     }
 
     /// Connects to the first member that serves a linearizable read, other than the one at `except`. If all fail,

@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use client::{Client, TlsConfig};
+use net::status::BackupReport;
 use tokio::time::sleep;
 
 use self::context::{Connected, Context};
@@ -177,6 +178,10 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
     let (found, store) = (cluster.cluster_id, cluster.store_id());
     let may_take_over = named == Some(found) || named == Some(store);
     if let Some(recorded) = owner.filter(|&recorded| recorded != found && !may_take_over) {
+        // A process that has followed these endpoints before knows that their cluster has been replaced.
+        if previous.is_some() {
+            context.send_report(&last_report(&newest, target), member.token().as_deref()).await;
+        }
         return Err(Error::OtherCluster { url: target.url().into(), recorded, found });
     }
     let end = last.as_ref().and_then(|last| last.as_ref().ok()).map(|last| last.end.clone());
@@ -270,6 +275,18 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
     );
     log_encryption(context, was_encrypted);
     Ok(Start { recorder, session, snapshot: None, segments: Vec::new(), needs_snapshot: true })
+}
+
+/// Describes `chain`, which this process cannot continue, so that the members can compare their revision with its end.
+fn last_report(chain: &Chain, target: &Target) -> BackupReport {
+    BackupReport {
+        revision: chain.highest_revision(),
+        complete_until_unix_ms: chain.end.map_or(0, |end| end.complete.0 as u64),
+        snapshot_unix_ms: chain.snapshots.last().map_or(0, |snapshot| snapshot.time.0 as u64),
+        target: target.url().to_owned(),
+        founding_id: Some(format!("{:x}", chain.end.map_or(0, |end| end.founding_id))),
+        abandoned_revision: 0,
+    }
 }
 
 /// Warns if this process turns encryption on or off for an existing backup.

@@ -9,7 +9,6 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use net::status::BackupReport;
 use tokio::sync::{Notify, watch};
@@ -137,6 +136,8 @@ struct Writer<'a> {
     /// The newest snapshot that is not known to be damaged or gone.
     snapshot: Cell<Option<SnapshotName>>,
     needs_snapshot: Cell<bool>,
+    /// The highest revision of the abandoned chains in the last listing, or 0.
+    abandoned_revision: Cell<i64>,
     /// The state of the cluster after the signal to stop.
     goal: Cell<Option<Observation>>,
     /// Wakes the task that reads the backup back.
@@ -166,6 +167,7 @@ pub(super) async fn write(context: &Context<'_>, start: Start) -> End {
         lost_revision: Cell::new(0),
         snapshot: Cell::new(snapshot),
         needs_snapshot: Cell::new(needs_snapshot),
+        abandoned_revision: Cell::new(0),
         goal: Cell::new(None),
         check_unverified: Notify::new(),
         check_snapshot: Notify::new(),
@@ -521,10 +523,11 @@ impl Writer<'_> {
         self.check_snapshot.notify_one();
     }
 
-    /// Sends the metrics to the status page of each endpoint. Failures are ignored, because etcd has no such page.
+    /// Sends the metrics to the status page of each endpoint.
     async fn report_to_members(&self) -> Infallible {
         let Context { target, monitor, .. } = self.context;
-        while monitor.last_success.get() == 0.0 {
+        // The metrics may describe an earlier chain of another founding until this one can be restored.
+        while !self.is_verified() || monitor.last_success.get() == 0.0 {
             sleep(POLL_INTERVAL).await;
         }
         loop {
@@ -533,13 +536,11 @@ impl Writer<'_> {
                 complete_until_unix_ms: (monitor.last_success.get() * 1000.0) as u64,
                 snapshot_unix_ms: (monitor.last_snapshot.get() * 1000.0) as u64,
                 target: target.url().to_owned(),
+                founding_id: Some(format!("{:x}", self.recorder.borrow().founding_id())),
+                abandoned_revision: self.abandoned_revision.get(),
             };
-            let json = Bytes::from(serde_json::to_vec(&report).expect("a report can be serialized"));
             let token = self.member.borrow().as_ref().and_then(Member::token);
-            let client = self.context.current_client();
-            let post =
-                |endpoint| client.http(endpoint, "/status/backup", token.as_deref(), Some(json.clone()));
-            join_all(client.endpoints.iter().map(post)).await;
+            self.context.send_report(&report, token.as_deref()).await;
             sleep(REPORT_INTERVAL).await;
         }
     }
@@ -717,6 +718,8 @@ impl Writer<'_> {
             monitor.log(Level::Warn, message);
         }
         monitor.abandoned_chains.set(abandoned.len() as i64);
+        self.abandoned_revision
+            .set(abandoned.iter().map(|chain| chain.highest_revision()).max().unwrap_or(0));
         let mut paths: Vec<String> =
             abandoned.iter().filter_map(|chain| chain.snapshots.last()).map(SnapshotName::path).collect();
         if let Some((chain, snapshot)) = current {

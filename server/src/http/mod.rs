@@ -4,6 +4,7 @@
 //! through traits, which `probes`, `status` and `gateway` implement. `http2` serves requests that arrive on HTTP/2
 //! connections. HTTP/1 connections are driven by `conn::http1`.
 
+mod backups;
 mod gateway;
 mod http2;
 mod probes;

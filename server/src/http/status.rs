@@ -6,8 +6,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use engine::replica::{Direction, TransferProgress};
-use engine::types::Member;
+use engine::replica::{Condition, Direction, TransferProgress};
+use engine::types::{Member, MemberId};
 use net::tls::expiry::CertificateExpiry;
 use net::usage::UsageReport;
 use service::http::status::{
@@ -17,9 +17,10 @@ use service::http::status::{
 use service::rpc::health_report::stuck_report;
 use tuning::profile::IoBackendKind;
 
+use super::backups::BackupReports;
 use crate::config::Config;
 use crate::telemetry::logging::redact_urls;
-use crate::telemetry::metrics::Metrics;
+use crate::telemetry::metrics::{Metrics, MetricsSummary};
 use crate::telemetry::status::ReplicaStatus;
 use crate::version::{self, EtcdVersion};
 
@@ -31,8 +32,9 @@ pub(crate) struct StatusSource {
     scrub_interval: Option<Duration>,
     started_at: Instant,
     flags: Vec<FlagReport>,
-    backup: Mutex<Option<ReceivedBackup>>,
+    backups: Mutex<BackupReports>,
     certificates: Mutex<Vec<CertificateExpiry>>,
+    tls_reload_errors: Mutex<Vec<String>>,
 }
 
 impl StatusSource {
@@ -45,8 +47,9 @@ impl StatusSource {
             scrub_interval: config.scrub_interval,
             started_at: Instant::now(),
             flags: config.redacted_flags.clone(),
-            backup: Mutex::default(),
+            backups: Mutex::default(),
             certificates: Mutex::default(),
+            tls_reload_errors: Mutex::default(),
         }
     }
 
@@ -55,15 +58,20 @@ impl StatusSource {
         &self.flags
     }
 
-    /// Replaces the stored report of the backup process with one that has just arrived.
+    /// Stores the report of a backup process, which has just arrived.
     pub(crate) fn set_backup(&self, report: BackupReport) {
         let received = ReceivedBackup { report, received_unix_ms: unix_ms() };
-        *self.backup.lock().unwrap_or_else(PoisonError::into_inner) = Some(received);
+        self.backups.lock().unwrap_or_else(PoisonError::into_inner).insert(received);
     }
 
     /// Replaces the list of the certificate files in use.
     pub(crate) fn set_certificates(&self, certificates: Vec<CertificateExpiry>) {
         *self.certificates.lock().unwrap_or_else(PoisonError::into_inner) = certificates;
+    }
+
+    /// Replaces the reasons why the TLS files cannot be reloaded.
+    pub(crate) fn set_tls_reload_errors(&self, errors: Vec<String>) {
+        *self.tls_reload_errors.lock().unwrap_or_else(PoisonError::into_inner) = errors;
     }
 
     /// Builds the report from a `status` that has just been captured.
@@ -75,7 +83,11 @@ impl StatusSource {
     ) -> StatusReport {
         let summary = metrics.summary();
         let alarms = status.alarms.iter();
-        let member = |member: &Member| member_report(member, status, &summary.connected_peers);
+        let member = |member: &Member| member_report(member, status, &summary);
+        let members = status.members.iter().map(member).collect();
+        let voters = &status.raft.conf_state.voters;
+        let founding = status.founding.map(|founding| founding.id);
+        let backups = self.backups.lock().unwrap_or_else(PoisonError::into_inner);
         StatusReport {
             time_unix_ms: unix_ms(),
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
@@ -94,15 +106,22 @@ impl StatusSource {
                 proposals_pending: status.proposals_pending as u64,
                 leader_changes: metrics.leader_changes.get(),
                 is_recovering: status.raft.recovering,
+                voters: voters.len() as u64,
+                repairing_voters: voters.iter().filter(|id| is_repairing(**id, status)).count() as u64,
             },
-            members: status.members.iter().map(member).collect(),
+            members,
             shedding: status.shedding.map(stuck_report),
             is_starting: status.is_starting,
+            data_loss: status.data_loss,
             alarms: alarms
                 .map(|(id, kind)| AlarmReport { member_id: hex(id), kind: kind.name().into() })
                 .collect(),
             store: StoreReport {
                 revision: status.revision.0,
+                // A member that has not caught up may be below any revision.
+                fallen_from_revision: backups
+                    .fallen_from(founding, status.revision.0, unix_ms())
+                    .filter(|_| !status.is_starting && status.data_loss.is_none()),
                 compact_revision: status.compact_revision.0,
                 keys: status.keys,
                 size_bytes: status.db_size_bytes,
@@ -121,13 +140,19 @@ impl StatusSource {
                 completed_unix_ms: summary.scrub_completed_unix_ms,
             },
             certificates: self.certificates.lock().unwrap_or_else(PoisonError::into_inner).clone(),
-            backup: self.backup.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            tls_reload_errors: self.tls_reload_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            backup: backups.of(founding).cloned(),
         }
     }
 }
 
-/// Describes `member`. `connected_peers` are the hexadecimal IDs of the members to which this one is connected.
-fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[String]) -> MemberReport {
+/// Returns whether the member `id` has reported that it is repairing or verifying its data. Members in their trial after
+/// an import report the same condition, although nothing is wrong with their data.
+fn is_repairing(id: MemberId, status: &ReplicaStatus) -> bool {
+    !status.is_unverified && status.conditions.contains(&(id, Condition::Repairing))
+}
+
+fn member_report(member: &Member, status: &ReplicaStatus, summary: &MetricsSummary) -> MemberReport {
     let follower = status.raft.followers.iter().find(|follower| follower.id == member.id);
     // A new leader starts with a match index of zero, whatever the follower has.
     let match_index = follower.map(|follower| follower.match_index.0).filter(|index| *index > 0);
@@ -143,8 +168,10 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
         client_urls: redact(&member.client_urls),
         peer_urls: redact(&member.peer_urls),
         is_learner: member.is_learner,
-        is_connected: member.id == status.member_id || connected_peers.contains(&hex(member.id)),
+        is_connected: member.id == status.member_id || summary.connected_peers.contains(&hex(member.id)),
         is_inactive: status.inactive_followers.contains(&member.id),
+        is_repairing: is_repairing(member.id, status),
+        is_of_other_founding: summary.peers_of_other_foundings.contains(&hex(member.id)),
         stuck: condition.and_then(|(_, condition)| condition.stuck()).map(stuck_report),
         lag_entries: match_index.map(|index| status.commit_index.saturating_sub(index)),
         snapshot: transfer.map(snapshot_report),

@@ -1,4 +1,5 @@
-//! Reports the expiry of the certificates in use to the log, the metrics and the status endpoints.
+//! Reports the expiry of the certificates in use, and any failure to reload them, to the metrics and the status
+//! endpoints. Expiries are also logged here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::tls::{ExpiryLog, TlsAcceptor};
 /// The time between two reports, which is also how long a reloaded file can take to show in them.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports on the certificates of `acceptors` for as long as the member runs.
-pub(super) async fn report_expiry(
+/// Reports on the certificates of `acceptors`, which are those of clients and of peers, for as long as the member runs.
+pub(super) async fn report_certificates(
     runtime: Runtime,
     acceptors: [TlsAcceptor; 2],
     log: Logger,
@@ -37,6 +38,21 @@ pub(super) async fn report_expiry(
             metrics.certificate_expiring.with_label_values(&file).set(f64::from(u8::from(is_expiring)));
         }
         status.set_certificates(expiries);
+        report_reload_errors(&acceptors, &metrics, &status);
         runtime.sleep(INTERVAL).await;
+    }
+}
+
+fn report_reload_errors(acceptors: &[TlsAcceptor; 2], metrics: &Metrics, status: &StatusSource) {
+    let errors = acceptors.each_ref().map(TlsAcceptor::reload_error);
+    let mut distinct: Vec<String> = errors.iter().flatten().cloned().collect();
+    // Clients and peers can use the same files.
+    distinct.dedup();
+    status.set_tls_reload_errors(distinct);
+    for (index, kind) in ["client", "peer"].into_iter().enumerate() {
+        if acceptors[index].configs().is_some() {
+            let is_failing = errors[index].is_some();
+            metrics.tls_reload_failing.with_label_values(&[kind]).set(f64::from(u8::from(is_failing)));
+        }
     }
 }

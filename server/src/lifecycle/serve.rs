@@ -16,7 +16,7 @@ use net::gocompat::url::{Scheme, Url};
 use service::http::endpoints::{Port, Traffic};
 use tuning::probe::limits::{DescriptorBudget, open_files};
 
-use super::certificates::report_expiry;
+use super::certificates::report_certificates;
 use super::error::RunError;
 use super::greeting::greeting;
 use super::listeners::{BoundListener, ListenAddress, ListenGuard, stop_while_gone};
@@ -125,7 +125,7 @@ pub(super) async fn serve(
         tls::open_with_timeout(runtime, log, ConnectionKind::Peer, credentials.peer_tls, handshake_max);
     let (metrics, status) = (Arc::clone(&settings.metrics), Arc::clone(&settings.http.status));
     let acceptors = [client_acceptor.clone(), peer_acceptor.clone()];
-    runtime.spawn_local(report_expiry(runtime, acceptors, log.clone(), metrics, status));
+    runtime.spawn_local(report_certificates(runtime, acceptors, log.clone(), metrics, status));
     let deps = ReplicaDeps {
         settings: settings.clone(),
         replica: storage.opened.replica,

@@ -9,6 +9,7 @@ use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause,
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
 use service::Dispatcher;
+use service::http::status::DataLoss;
 use service::rpc::health_report;
 
 /// The state of the member at one moment.
@@ -39,6 +40,10 @@ pub(crate) struct ReplicaStatus {
     pub shedding: Option<StuckCause>,
     /// Whether this member has not caught up since it started.
     pub is_starting: bool,
+    /// Whether this member's data was imported from etcd and is not verified yet.
+    pub is_unverified: bool,
+    /// The data that this member has lost, until another member has supplied it.
+    pub data_loss: Option<DataLoss>,
     /// Whether this member is stuck while a majority does better without it.
     pub is_outpaced: bool,
     /// Peer messages that were rejected because their term was too far ahead.
@@ -129,6 +134,8 @@ impl ReplicaStatus {
             conditions: health_report::conditions(replica),
             shedding: replica.health().shedding(),
             is_starting: replica.status().startup != StartupPhase::Serving,
+            is_unverified: replica.status().is_unverified,
+            data_loss: data_loss(replica),
             is_outpaced: replica.health().is_outpaced(),
             terms_rejected: stats.rejected_terms,
             snapshot_transfers: replica.snapshot_transfers(Instant::now()).collect(),
@@ -162,4 +169,12 @@ impl ReplicaStatus {
             leases_expired: leases.expired,
         }
     }
+}
+
+/// Returns what `replica` has lost. If it has lost both kinds of data, the WAL counts, because the member cannot vote.
+fn data_loss(replica: &Replica) -> Option<DataLoss> {
+    if replica.raft().is_recovering() {
+        return Some(DataLoss::Wal);
+    }
+    (replica.mode().is_quarantined() && !replica.mode().is_installing()).then_some(DataLoss::Store)
 }

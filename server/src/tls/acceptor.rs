@@ -53,6 +53,12 @@ impl TlsAcceptor {
         self.state.as_ref().map(|tls| tls.configs.current().expiries.clone()).unwrap_or_default()
     }
 
+    /// Returns why the files on disk cannot be reloaded, if new connections use earlier ones for that reason. The
+    /// acceptor of a frontend thread does not know that.
+    pub fn reload_error(&self) -> Option<String> {
+        self.state.as_ref()?.reload_error.borrow().clone()
+    }
+
     /// Runs the handshake on `stream` and returns the stream to use from now on. `head` is the start of the
     /// first TLS record, if that has already been read from `stream`.
     ///

@@ -47,6 +47,8 @@ pub struct TlsFiles {
     stamps: Vec<FileStamp>,
     /// The number of consecutive polls at which the files were unusable.
     failures: u32,
+    /// The error of the last poll, once it has persisted.
+    error: Option<String>,
 }
 
 /// The device, inode, size, ctime and mtime of a file, or `None` if the file does not exist. Replacing or
@@ -81,7 +83,8 @@ impl TlsFiles {
             tls_info.client_key_file.clone_from(&key);
             (tls_info.cert_file, tls_info.key_file) = (certificate, key);
         }
-        let mut files = TlsFiles { tls_info, protocol: protocol.clone(), stamps: Vec::new(), failures: 0 };
+        let mut files =
+            TlsFiles { tls_info, protocol: protocol.clone(), stamps: Vec::new(), failures: 0, error: None };
         files.stamps = files.read_stamps();
         let configs = files.read(&|error| {
             log.warn(
@@ -98,6 +101,11 @@ impl TlsFiles {
         !self.tls_info.skip_client_san_verification
     }
 
+    /// Returns why the files on disk cannot be reloaded, if that has persisted.
+    pub(super) fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
     /// Reloads the files if they have changed, or if the last reload failed.
     ///
     /// Returns `None` if there is nothing to report. An error is returned only once, and only if it persists.
@@ -111,10 +119,12 @@ impl TlsFiles {
         match self.read(&Err) {
             Ok(configs) => {
                 self.failures = 0;
+                self.error = None;
                 Some(Ok(configs))
             }
             Err(error) => {
                 self.failures = self.failures.saturating_add(1);
+                self.error = (self.failures >= FAILURES_BEFORE_REPORT).then(|| error.to_string());
                 (self.failures == FAILURES_BEFORE_REPORT).then_some(Err(error))
             }
         }

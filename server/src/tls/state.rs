@@ -59,6 +59,8 @@ pub(super) struct TlsState {
     pub step_kind: JobKind,
     pub san_checker: Rc<SanChecker>,
     pub rejections: RefCell<LogRateLimiter<Option<std::net::IpAddr>>>,
+    /// The reason why the files cannot be reloaded. It is set only on the thread that polls them.
+    pub reload_error: RefCell<Option<String>>,
 }
 
 impl TlsState {
@@ -81,6 +83,7 @@ impl TlsState {
             },
             san_checker: SanChecker::new(runtime),
             rejections: RefCell::default(),
+            reload_error: RefCell::default(),
         }
     }
 
@@ -94,6 +97,7 @@ impl TlsState {
             };
             let reloaded;
             (files, reloaded) = self.runtime.spawn_blocking(poll).await;
+            self.reload_error.replace(files.error().map(str::to_owned));
             match reloaded {
                 None => {}
                 Some(Ok(configs)) => {

@@ -335,6 +335,23 @@ fn member_that_cannot_verify_certificates_starts_and_rejects_them_until_its_file
         write_valid_files();
         assert!(accepts_itself(&files.reload_if_changed().unwrap().unwrap()), "{name}: {contents:?}");
     }
+
+    // A lasting failure to reload names the file that is unusable now, until all are corrected.
+    let (mut files, _) = TlsFiles::open(&tls_info, &protocol, &log).unwrap();
+    let mut poll = || {
+        files.reload_if_changed();
+        files.error().map(str::to_owned)
+    };
+    std::fs::remove_file(path("cert")).unwrap();
+    assert_eq!(poll(), None);
+    for name in ["cert", "key", "ca", "crl"] {
+        write_valid_files();
+        std::fs::write(path(name), "text").unwrap();
+        let error = poll();
+        assert!(error.as_ref().is_some_and(|error| error.contains(&path(name))), "{name}: {error:?}");
+    }
+    write_valid_files();
+    assert_eq!(poll(), None);
 }
 
 /// The listener in this test has no revocation list, so only the dialer can reject the connection.

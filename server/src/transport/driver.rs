@@ -148,7 +148,10 @@ impl<P: PeerSink> Driver<P> {
         }
         if lane == Lane::Urgent {
             let reachability = self.connections.borrow().reachability(Instant::now(), peer);
-            let SocketContext { log, local, .. } = &self.shared;
+            let SocketContext { log, local, metrics, .. } = &self.shared;
+            if reachability == Reachability::Disconnected && handshake::shows_other_founding(error) {
+                metrics.on_other_founding(Instant::now(), peer);
+            }
             self.with_lanes(peer, |lanes| lanes.log.on_error(log, local, error, reachability));
         } else {
             self.with_lanes(peer, |lanes| lanes.log.on_bulk_error(&self.shared.log, error));

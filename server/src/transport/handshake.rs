@@ -169,9 +169,32 @@ pub(super) fn handshake_error(refusal: Refusal) -> HandshakeError {
     HandshakeError::Other(text.to_owned())
 }
 
+/// Returns whether a dial has failed with `error` because the listener's log is unrelated to this member's.
+pub(super) fn shows_other_founding(error: &io::Error) -> bool {
+    let Some(rejection) = error.get_ref().and_then(|cause| cause.downcast_ref::<HandshakeError>()) else {
+        return false;
+    };
+    // The protocol has no codes for these two refusals, so they arrive as text.
+    let texts = [Refusal::EarlierCluster, Refusal::RestoredPeer].map(handshake_error);
+    matches!(rejection, HandshakeError::Founding { .. } | HandshakeError::Cluster { .. })
+        || texts.contains(rejection)
+}
+
 #[cfg(test)]
 mod tests {
+    use engine::membership::attributes::FoundingId;
+
     use super::*;
+
+    #[test]
+    fn only_rejections_for_an_unrelated_log_show_another_founding() {
+        let shows = |refusal| shows_other_founding(&io::Error::other(handshake_error(refusal)));
+        let other = Refusal::OtherFounding(FoundingId::new(7));
+        assert_eq!([other, Refusal::EarlierCluster, Refusal::RestoredPeer].map(shows), [true; 3]);
+        assert_eq!([Refusal::Removed, Refusal::UnknownPeer].map(shows), [false; 2]);
+        assert!(shows_other_founding(&io::Error::other(HandshakeError::Cluster { theirs: 7 })));
+        assert!(!shows_other_founding(&io::ErrorKind::ConnectionRefused.into()));
+    }
 
     #[test]
     fn only_host_names_are_looked_up() {

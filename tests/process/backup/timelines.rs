@@ -1,7 +1,7 @@
 //! Checks what happens to a backup when its cluster is emptied or restored.
 
 use anyhow::Result;
-use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Server;
 
@@ -54,6 +54,26 @@ fn member_that_comes_back_empty_does_not_displace_the_backup() -> Result<()> {
     let (succeeded, output) = check.try_command("remove", &["--chain=2", "--yes"])?;
     assert!(!succeeded && output.contains("the only backup"), "the only backup was removed: {output}");
     Ok(())
+}
+
+#[test]
+fn backup_tells_an_emptied_member_that_its_revision_has_fallen() -> Result<()> {
+    let check = &mut Check::start(Variant::OneMember)?;
+    check.source.write(30)?;
+    let backup = check.start_backup(&[])?;
+    let address = check.cluster.clients()[0];
+    let reports = |text: &str| http_get(address, "/status/data").is_ok_and(|report| report.contains(text));
+    backup.wait("a report of the backup", || reports("\"abandoned_revision\":0"))?;
+    assert!(reports("\"fallen_from_revision\":null"));
+    check.stop(backup)?;
+    let fallen = format!("\"fallen_from_revision\":{},", check.source.revision);
+
+    check.replace_the_store(None)?;
+    let store = check.new_store_flag()?;
+    let backup = check.start_backup(&[&store])?;
+    backup.wait("a report of the fallen revision", || reports(&fallen))?;
+    check.command("remove", &["--chain=1", "--yes"])?;
+    backup.wait("the end of that report", || reports("\"fallen_from_revision\":null"))
 }
 
 #[test]

@@ -21,6 +21,7 @@ use kontiki_tests::harness::wire::Request;
 
 use super::browser::Browser;
 use super::{SECRET, assert_no_secret, backup_report, enable_auth, http, login};
+use crate::lost_member::{OTHER_FOUNDING, assert_logs, wipe};
 use crate::subject;
 
 /// The time that the charts of a newly opened page cover.
@@ -139,6 +140,42 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
     cluster.kill(follower)?;
     browser.wait_for(&[&format!("{} is not answering.", names[follower])])?;
     shoot(&mut browser, "not-answering", DESKTOP_WIDTH, "light")?;
+    assert!(browser.errors.is_empty(), "the page had errors: {:?}", browser.errors);
+    Ok(())
+}
+
+/// Checks the page after two emptied members have founded a cluster, and after one of those has been emptied again.
+#[test]
+#[ignore = "needs Chromium"]
+fn page_shows_another_founding_and_lost_data() -> Result<()> {
+    let (mut browser, data) = (Browser::start()?, Scratch::new("status-page-lost")?);
+    let mut cluster = Cluster::start(&subject::kontiki()?, Network::Loopback, data.path(), 3)?;
+    let addresses = cluster.clients();
+    cluster.stop(2)?;
+    (0..2).try_for_each(|index| wipe(&mut cluster, index))?;
+    (0..2).try_for_each(|index| cluster.launch(index))?;
+    (0..2).try_for_each(|index| cluster.wait_ready(index))?;
+    cluster.launch(2)?;
+    assert_logs(&mut cluster, 2, OTHER_FOUNDING);
+    for (index, headline) in
+        [(2, "m0 and m1 belong to another founding"), (0, "m2 belongs to another founding")]
+    {
+        browser.open(&format!("http://{}/status", addresses[index]))?;
+        browser.wait_for(&[headline, "Other founding", "kontiki recover --help"])?;
+        assert!(!browser.text().to_lowercase().contains("unreachable"), "{}", browser.text());
+    }
+
+    let mut foreign = backup_report(50, 1);
+    foreign["founding_id"] = "1".into();
+    http(addresses[0], "/status/backup", "", Some(&foreign))?;
+    browser.wait_for(&["The revision has fallen from 50 to 1.", "No backup of this founding"])?;
+
+    cluster.kill(2)?;
+    wipe(&mut cluster, 1)?;
+    cluster.launch(1)?;
+    browser.wait_for(&["m1 is repairing or verifying its data."])?;
+    browser.open(&format!("http://{}/status", addresses[1]))?;
+    browser.wait_for(&["m1 has lost its WAL or all its data."])?;
     assert!(browser.errors.is_empty(), "the page had errors: {:?}", browser.errors);
     Ok(())
 }

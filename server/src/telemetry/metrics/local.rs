@@ -217,7 +217,9 @@ impl ThreadMetrics {
         self.shared.set_replica_status(status);
         self.shared.set_read_bytes(status);
         self.shared.set_conditions(&status.members, &status.conditions);
-        self.peers.set_members(status.member_id, status.members.iter().map(|member| member.id));
+        let members = status.members.iter().map(|member| member.id);
+        self.peers.set_members(status.member_id, members.clone());
+        self.peers.set_foundings(Instant::now(), members.filter(|id| *id != status.member_id));
         self.peers.set_transfers(&status.snapshot_transfers);
         let promotions = &dispatcher.stats().counters.promotions;
         set_total(&self.shared.promotions, promotions.successes);

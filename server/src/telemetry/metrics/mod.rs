@@ -28,3 +28,4 @@ mod tests;
 pub(crate) use local::ThreadMetrics;
 pub(crate) use peer::{PeerMetrics, PeerSeries};
 pub(crate) use registry::Metrics;
+pub(crate) use summary::MetricsSummary;

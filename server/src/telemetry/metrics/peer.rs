@@ -1,8 +1,10 @@
 //! Metrics of the connections, the traffic and the snapshot transfers for each of the other members.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use engine::replica::{Direction, EndedTransfer, TransferProgress};
 use engine::types::MemberId;
@@ -11,6 +13,10 @@ use prometheus::local::{LocalHistogram, LocalIntCounter};
 
 use super::registry::Metrics;
 use super::series::SeriesCache;
+
+/// The time for which a peer counts as one of another founding after a handshake has shown that. Other errors do not end
+/// it, because a peer may have several addresses of which only one leads to its process.
+const OTHER_FOUNDING_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The traffic series of one peer. A connection keeps this handle, so that sending needs no label lookup.
 pub(crate) struct PeerSeries {
@@ -33,6 +39,8 @@ pub(crate) struct PeerMetrics {
     sending: SeriesCache<Gauge, 1>,
     /// The gauges of snapshots in flight from other members.
     receiving: SeriesCache<Gauge, 1>,
+    /// The time until which each peer counts as one of another founding.
+    other_founding_until: RefCell<BTreeMap<MemberId, Instant>>,
 }
 
 impl PeerMetrics {
@@ -48,6 +56,7 @@ impl PeerMetrics {
             known: SeriesCache::default(),
             sending: SeriesCache::default(),
             receiving: SeriesCache::default(),
+            other_founding_until: RefCell::default(),
         }
     }
 
@@ -77,9 +86,28 @@ impl PeerMetrics {
         self.shared.twins_refused.inc();
     }
 
+    /// Records that a handshake at `now` has shown the process at the URL of `member` to be of another founding.
+    pub(crate) fn on_other_founding(&self, now: Instant, member: MemberId) {
+        let mut peers = self.other_founding_until.borrow_mut();
+        peers.retain(|_, until| now < *until);
+        peers.insert(member, now + OTHER_FOUNDING_TIMEOUT);
+    }
+
+    /// Replaces the series of `kontiki_network_peer_of_other_founding` with those of `peers`. The caller must hold the
+    /// registry's lock.
+    pub(super) fn set_foundings(&self, now: Instant, peers: impl Iterator<Item = MemberId>) {
+        self.shared.other_founding.reset();
+        for peer in peers {
+            let is_other = self.other_founding_until.borrow().get(&peer).is_some_and(|until| now < *until);
+            let gauge = self.shared.other_founding.with_label_values(&[format!("{peer:x}")]);
+            gauge.set(f64::from(u8::from(is_other)));
+        }
+    }
+
     /// Records that this member, `local`, has gained its first urgent connection with `remote`.
     pub(crate) fn on_connected(&self, local: MemberId, remote: MemberId) {
         self.shared.active_peers.with_label_values(&pair_labels(local, remote)).inc();
+        self.other_founding_until.borrow_mut().remove(&remote);
     }
 
     /// Records that this member, `local`, has lost its last urgent connection with `remote`.
@@ -161,8 +189,6 @@ fn pair_labels(local: MemberId, remote: MemberId) -> [String; 2] {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::super::tests::assert_has_lines;
     use super::*;
 
@@ -185,6 +211,21 @@ mod tests {
                 r#"etcd_network_peer_received_failures_total{From="b"} 1"#,
             ],
         );
+    }
+
+    #[test]
+    fn peer_is_of_another_founding_until_it_connects_or_is_silent_or_is_removed() {
+        let (metrics, start) = (PeerMetrics::new(Arc::default()), Instant::now());
+        let flagged = |now, peers: &[u64]| {
+            metrics.set_foundings(now, peers.iter().copied().map(MemberId));
+            metrics.shared.summary().peers_of_other_foundings
+        };
+        metrics.on_other_founding(start, MemberId(0xb));
+        assert_eq!(flagged(start, &[0xb, 0xc]), ["b"]);
+        assert!(flagged(start, &[0xc]).is_empty());
+        assert!(flagged(start + OTHER_FOUNDING_TIMEOUT, &[0xb, 0xc]).is_empty());
+        metrics.on_connected(MemberId(0xa), MemberId(0xb));
+        assert!(flagged(start, &[0xb, 0xc]).is_empty());
     }
 
     #[test]

@@ -227,6 +227,9 @@ metrics! {
         certificate_expiring: GaugeVec(labels: &["file"]), "kontiki_certificate_expiring",
             "1 if a certificate of a loaded file has at most 30 days and at most a fifth of its lifetime left, \
              otherwise 0.";
+        tls_reload_failing: GaugeVec(labels: &["kind"]), "kontiki_tls_reload_failing",
+            "1 while the TLS files on disk for client or peer connections are unusable, so that the member uses \
+             the previous ones, otherwise 0.";
         terms_rejected: IntCounter, "kontiki_raft_terms_rejected_total",
             "Number of peer messages that were rejected because their term was more than 2^32 ahead.";
     }
@@ -246,6 +249,9 @@ metrics! {
              connection.";
         twins_refused: IntCounter, "kontiki_network_duplicate_member_refusals_total",
             "Number of peer connections that were refused because another running process has the same member ID.";
+        other_founding: GaugeVec(labels: &["Remote"]), "kontiki_network_peer_of_other_founding",
+            "1 while the process at another member's peer URL belongs to another founding or another cluster, \
+             otherwise 0.";
         known_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_known_peers",
             "1 for each member of the cluster, including this one, and 0 after it has been removed.";
         active_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_active_peers",

@@ -25,6 +25,8 @@ pub(crate) struct MetricsSummary {
     pub scrub_completed_unix_ms: Option<u64>,
     /// The hexadecimal IDs of the members to which the connection for heartbeats is established.
     pub connected_peers: Vec<String>,
+    /// The hexadecimal IDs of the members whose processes belong to another founding or another cluster.
+    pub peers_of_other_foundings: Vec<String>,
 }
 
 impl Metrics {
@@ -33,8 +35,6 @@ impl Metrics {
         let _guard = self.lock();
         let gauge =
             |gauge: &OptionalGauge| series(&gauge.0).first().map(|only| only.get_gauge().get_value() as u64);
-        let peers = series(&self.active_peers);
-        let connected_peers = peers.iter().filter(|peer| peer.get_gauge().get_value() > 0.0);
         let mut summary = MetricsSummary {
             watches: WatchReport {
                 streams: gauge(&self.watch_streams).unwrap_or(0),
@@ -43,7 +43,8 @@ impl Metrics {
                 events: self.events.get(),
             },
             scrub_completed_unix_ms: gauge(&self.scrub_last_completed).map(|seconds| seconds * 1000),
-            connected_peers: connected_peers.map(|peer| label(peer, "Remote").to_owned()).collect(),
+            connected_peers: flagged_peers(&self.active_peers),
+            peers_of_other_foundings: flagged_peers(&self.other_founding),
             ..MetricsSummary::default()
         };
         for requests in series(&self.request_duration) {
@@ -64,6 +65,12 @@ impl Metrics {
 
 fn series(metric: &impl Collector) -> Vec<Metric> {
     metric.collect().iter_mut().flat_map(|family| family.take_metric()).collect()
+}
+
+/// Returns the label `Remote` of each series of `gauges` that is above zero.
+fn flagged_peers(gauges: &impl Collector) -> Vec<String> {
+    let flagged = series(gauges).into_iter().filter(|peer| peer.get_gauge().get_value() > 0.0);
+    flagged.map(|peer| label(&peer, "Remote").to_owned()).collect()
 }
 
 fn label<'a>(series: &'a Metric, name: &str) -> &'a str {

@@ -26,8 +26,8 @@ use engine::error::ApiError;
 use serde::Serialize;
 
 pub use net::status::{
-    AlarmReport, BackupReport, FlagReport, HealthSummary, HistogramReport, MemberReport, RaftReport,
-    ReceivedBackup, ScrubReport, SnapshotReport, StatusReport, StoreReport, WatchReport,
+    AlarmReport, BackupReport, DataLoss, FlagReport, HealthSummary, HistogramReport, MemberReport,
+    RaftReport, ReceivedBackup, ScrubReport, SnapshotReport, StatusReport, StoreReport, WatchReport,
 };
 
 use assets::{ASSETS, Asset};
@@ -73,7 +73,7 @@ pub trait StatusBackend {
     /// Returns the values of the server's flags, without secrets.
     fn flags(&self) -> &[FlagReport];
 
-    /// Replaces the stored report of the backup process.
+    /// Stores the report of a backup process.
     fn set_backup(&self, report: BackupReport);
 }
 

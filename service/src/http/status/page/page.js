@@ -1,6 +1,6 @@
 // Polls the member for its report, and handles the login. All URLs are relative, so that a proxy may add a prefix.
 
-import { CHART_SPAN_MS_MAX, findings, showReport } from './report.js';
+import { CHART_SPAN_MS_MAX, findings, lossFinding, showReport } from './report.js';
 import { duration, element, printable, update } from './view.js';
 
 const POLL_INTERVAL_MS = 1000;
@@ -57,6 +57,18 @@ function showLogin(message) {
   $('#login').elements.password.focus();
 }
 
+const escapeText = (_, value) => typeof value === 'string' ? printable(value) : value;
+
+/** Returns the member's public summary, or null. A member without its data cannot check who may read its report. */
+async function fetchSummary() {
+  try {
+    const response = await fetch('status/health', { signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
+    return JSON.parse(await response.text(), escapeText);
+  } catch {
+    return null;
+  }
+}
+
 /** Fetches one report and shows it. Returns false if polling must wait for a login. */
 async function refresh() {
   const token = sessionStorage.getItem(TOKEN);
@@ -76,10 +88,18 @@ async function refresh() {
     showLogin(response.status === 403 ? 'This user does not have the root role.' : expired);
     return false;
   }
-  const escapeText = (_, value) => typeof value === 'string' ? printable(value) : value;
-  const excerpt = () => printable(text.trim().slice(0, 300));
-  if (response.ok) onReport(JSON.parse(text, escapeText));
-  else onFailure(`${name} cannot report its status.`, `It responds with ${response.status}: ${excerpt()}. `);
+  if (response.ok) {
+    onReport(JSON.parse(text, escapeText));
+    return true;
+  }
+  const summary = await fetchSummary();
+  if (summary?.data_loss) {
+    const [, headline, detail] = lossFinding(summary);
+    onFailure(headline, `${detail} `);
+  } else {
+    const excerpt = printable(text.trim().slice(0, 300));
+    onFailure(`${name} cannot report its status.`, `It responds with ${response.status}: ${excerpt}. `);
+  }
   return true;
 }
 

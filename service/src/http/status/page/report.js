@@ -19,6 +19,8 @@ const ALARM_ADVICE = {
   CORRUPT: 'The data of this member differs from that of the others. Replace the member.',
 };
 
+const RECOVER = 'Run "kontiki recover --help", and follow "Restore the cluster" in the disaster recovery guide.';
+
 const $ = selector => document.querySelector(selector);
 
 const nameOf = (report, id) => report.members.find(member => member.id === id)?.name || id;
@@ -35,13 +37,50 @@ function roleOf(report, member) {
   return member.is_connected && report.raft.leader_id ? 'Follower' : 'Voter';
 }
 
+/** Joins the names of `members` into the subject of a sentence, followed by the verb `one` or `many`. */
+function subject(report, members, one, many) {
+  const names = members.map(member => nameOf(report, member.id)).sort();
+  return `${new Intl.ListFormat('en').format(names)} ${names.length > 1 ? many : one}`;
+}
+
+/** Returns the line of the banner for a member that has lost data, from its report or its public summary. */
+export function lossFinding({ name, data_loss }) {
+  const loss = data_loss === 'wal' ? 'has lost its WAL or all its data' : 'has a damaged index or history';
+  const advice = 'It waits for a repair from the other members. Run "kontiki status" with all of them in --endpoints '
+    + 'to see whether they can provide it.';
+  return ['critical', `${name} ${loss}.`, advice];
+}
+
+/** Returns the lines of the banner about data that is lost, or that the cluster no longer serves. */
+function dataFindings(report) {
+  const { raft, store, members, name } = report;
+  const found = [];
+  const separate = members.filter(member => member.is_of_other_founding);
+  if (separate.length > 0) {
+    found.push(['critical', `${subject(report, separate, 'belongs', 'belong')} to another founding than ${name}.`,
+      `Either side may have your keys, because members that have started empty also elect a leader. ${RECOVER}`]);
+  }
+  if (store.fallen_from_revision) {
+    const headline = `The revision has fallen from ${number(store.fallen_from_revision)} to ${number(store.revision)}.`;
+    found.push(['critical', headline, `The backup has seen the higher one, and watchers miss events. ${RECOVER}`]);
+  }
+  const areAllRepairing = report.data_loss && raft.voters > 1 && raft.repairing_voters === raft.voters;
+  if (areAllRepairing || (!raft.leader_id && raft.repairing_voters > 0 && 2 * raft.repairing_voters >= raft.voters)) {
+    const headline = areAllRepairing ? 'All voting members wait for a repair.'
+      : `No majority is intact: ${raft.repairing_voters} of ${raft.voters} voting members wait for a repair.`;
+    found.push(['critical', headline, `Unless one receives a snapshot, the cluster cannot recover by itself. ${RECOVER}`]);
+  }
+  if (report.data_loss) found.push(lossFinding(report));
+  return found;
+}
+
 /** Returns the lines of the banner as [style, headline, detail], with the most serious first. */
 export function findings(report) {
   const { raft, members, name } = report;
   const voters = members.filter(member => !member.is_learner);
   const reached = voters.filter(member => member.is_connected).length;
   const reach = `${name} is connected to ${reached} of ${count(voters.length, 'voting member')}, counting itself.`;
-  const found = [];
+  const found = dataFindings(report);
   if (!raft.leader_id) found.push(['critical', 'No leader.', `Writes and linearizable reads fail. ${reach}`]);
   for (const { kind, member_id } of report.alarms) {
     found.push(['critical', `${kind} alarm on ${nameOf(report, member_id)}.`, ALARM_ADVICE[kind] ?? '']);
@@ -52,25 +91,26 @@ export function findings(report) {
   if (report.shedding) {
     found.push(['warning', `${name} sends its clients elsewhere.`, 'It refuses calls until it has caught up.']);
   }
-  const lost = members.filter(member => !member.is_connected).map(member => nameOf(report, member.id)).sort();
-  if (lost.length > 0) {
-    const headline = `${new Intl.ListFormat('en').format(lost)} ${lost.length > 1 ? 'are' : 'is'} unreachable.`;
-    found.push(['warning', headline, raft.leader_id ? reach : '']);
+  for (const error of report.tls_reload_errors) {
+    found.push(['warning', `${name} cannot reload its TLS files.`, `Correct them before it restarts: ${error}`]);
   }
-  for (const { id, is_connected, is_inactive, lag_entries, snapshot, stuck } of members) {
+  const lost = members.filter(member => !member.is_connected && !member.is_of_other_founding);
+  if (lost.length > 0) {
+    found.push(['warning', `${subject(report, lost, 'is', 'are')} unreachable.`, raft.leader_id ? reach : '']);
+  }
+  for (const { id, is_connected, is_inactive, is_repairing, lag_entries, snapshot, stuck } of members) {
     if (stuck) continue;
     if (snapshot) {
       const state = snapshot.is_stalled ? 'is waiting for a snapshot that has stalled' : 'is receiving a snapshot';
       const progress = `It has ${bytes(snapshot.bytes)} of about ${bytes(snapshot.size_bytes)}.`;
       found.push(['warning', `${nameOf(report, id)} ${state}.`, progress]);
+    } else if (is_repairing && id !== report.member_id) {
+      found.push(['warning', `${nameOf(report, id)} is repairing or verifying its data.`, 'It has lost data, or is newly imported.']);
     } else if (is_connected && is_inactive) {
-      found.push(['warning', `${nameOf(report, id)} is inactive.`, 'It is connected, but silent or repairing its data.']);
+      found.push(['warning', `${nameOf(report, id)} is inactive.`, 'It is connected, but silent.']);
     } else if (is_connected && lag_entries >= LAG_WARNING_ENTRIES) {
       found.push(['warning', `${nameOf(report, id)} is behind.`, `It lacks ${number(lag_entries)} committed entries.`]);
     }
-  }
-  if (raft.is_recovering) {
-    found.push(['warning', `${name} is recovering.`, 'It has lost log entries and is fetching them from the leader.']);
   }
   if (quotaRatio(report) >= QUOTA_WARNING_RATIO) {
     const percent = Math.floor(100 * quotaRatio(report));
@@ -135,7 +175,7 @@ function showTiles(report, previous) {
     const style = ageMs >= BACKUP_WARNING_MS ? 'warning' : '';
     showTile('backup', ageMs < 1000 ? 'Just now' : `${duration(ageMs)} ago`, notes, style);
   } else {
-    showTile('backup', 'Unknown', ['No backup process has reported to this member'], 'muted');
+    showTile('backup', 'Unknown', ['No backup of this founding has reported to this member'], 'muted');
   }
 
   const progress = scrub.progress_permille === null ? '' : `Running, ${Math.floor(scrub.progress_permille / 10)}% done`;
@@ -171,6 +211,8 @@ function showMembers(report) {
     const isSelf = member.id === report.member_id;
     const role = roleOf(report, member);
     const [style, state] = member.stuck ? ['critical', 'Stuck']
+      : member.is_of_other_founding ? ['critical', 'Other founding']
+      : member.is_repairing ? ['warning', 'Repairing']
       : !member.is_connected ? ['critical', 'Unreachable']
       : member.is_inactive ? ['warning', 'Inactive'] : ['good', 'Connected'];
     return element('tr', '',
