@@ -152,6 +152,9 @@ impl RequestError {
                     stuck.description, stuck.remedy
                 )
             }
+            Some(HealthSummary { name, data_loss: Some(_), .. }) => {
+                format!("member {name} refuses calls, because it has lost data and waits for a repair")
+            }
             Some(HealthSummary { name, .. }) if !self.is_from_server() => {
                 format!("member {name} refuses calls until it has caught up")
             }
@@ -316,7 +319,17 @@ impl prost::Message for StatusWithHealth {
 /// Asks the member at `endpoint` for its own health over HTTP/1.1, which needs no user. Returns `None` for etcd, and
 /// for a port that serves only gRPC.
 pub(crate) async fn own_health(client: &Client, endpoint: &Endpoint) -> Option<HealthSummary> {
-    serde_json::from_slice(&client.http(endpoint, HEALTH_PATH, None, None).await.ok()?.body).ok()
+    try_own_health(client, endpoint).await.ok()
+}
+
+/// Works like [`own_health`], but returns the reason for a failure.
+pub(crate) async fn try_own_health(
+    client: &Client,
+    endpoint: &Endpoint,
+) -> Result<HealthSummary, client::Error> {
+    let response = client.http(endpoint, HEALTH_PATH, None, None).await?;
+    serde_json::from_slice(&response.body)
+        .map_err(|_| client::Error::Http("it sends no health report".into()))
 }
 
 /// Makes one unary call on `connection`.

@@ -4,27 +4,16 @@ use std::collections::BTreeSet;
 
 use engine::error::ApiError;
 use net::pb::member_health::StuckReport;
+use net::status::{DataLoss, HealthSummary};
 use net::tls::expiry::ExpiryState;
 
-use super::survey::{MemberReport, NoStatus, Survey};
+use super::advice::Advice;
+use super::survey::{MemberReport, NoStatus, RevisionFall, Survey};
 use crate::cluster::NoClientUrl;
 use crate::output::{counted, printable};
 
 /// The entries in the `errors` of a status that are reported in other words.
 const KNOWN_ERRORS: [ApiError; 3] = [ApiError::NoLeader, ApiError::Switching, ApiError::Repairing];
-
-/// The advice for a cluster that has a quorum and a bad member.
-const REPAIR: &str = "Start a member that is only stopped. If it is running, read its log, because it may be catching up.\n\
-                      If its data is lost or damaged, follow \"Repair a member\" in the disaster recovery guide.";
-
-/// The advice for a cluster without a quorum.
-pub(super) const RESTORE: &str = "First start the members that are only stopped.\n\
-                       If no majority can run with its data, follow \"Restore the cluster\" in the disaster recovery guide.";
-
-/// The advice for endpoints that do not form one cluster.
-const REUNITE: &str = "Check --endpoints. If these members should be one cluster, stop their clients, whose writes diverge.\n\
-                       If a majority agrees and has your newest data, follow \"Repair a member\" in the disaster recovery guide.\n\
-                       Otherwise follow \"Restore the cluster\". Members that have started empty also agree with each other.";
 
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +54,9 @@ pub(super) enum Impairment<'a> {
     Stuck(&'a StuckReport),
     /// The member has started or was stuck, and refuses calls until it has caught up.
     CatchingUp,
+    /// The member has lost data, which no other member has supplied yet.
+    Lost(DataLoss),
+    /// The member is in a later stage of a repair, or has not said in which.
     Repairing,
     /// The member has been imported from etcd, and waits for a majority of imported members.
     Trial,
@@ -78,6 +70,14 @@ impl Impairment<'_> {
                 format!("Member {name} is stuck: {description}.\n{remedy}")
             }
             Impairment::CatchingUp => format!("Member {name} refuses calls until it has caught up."),
+            Impairment::Lost(DataLoss::Wal) => format!(
+                "Member {name} has lost its WAL or all its data, and waits for a repair.\n\
+                 It does not vote until a leader has repaired it."
+            ),
+            Impairment::Lost(DataLoss::Store) => format!(
+                "Member {name} has a damaged index or history, and waits for a repair.\n\
+                 It serves nothing until an intact member has sent it a snapshot."
+            ),
             Impairment::Trial => format!(
                 "Member {name} waits in its trial until a majority has been switched from etcd.\n\
                  Switch the other members, or roll this one back."
@@ -87,6 +87,20 @@ impl Impairment<'_> {
                  Do not count on it for a quorum in the meantime."
             ),
         }
+    }
+}
+
+impl RevisionFall {
+    fn describe(&self) -> String {
+        let RevisionFall { from, to, witness } = self;
+        let evidence = match witness {
+            Some(endpoint) => format!("The member at {endpoint} still has the higher one."),
+            None => "The backup has seen the higher one.".to_owned(),
+        };
+        format!(
+            "The revision has fallen from {from} to {to}, so watchers miss events.\n\
+             The cluster was emptied or set back.\n{evidence}"
+        )
     }
 }
 
@@ -134,6 +148,35 @@ impl MemberReport {
         self.status.as_ref().is_ok_and(|status| status.leader != 0)
     }
 
+    /// Returns what the member has said about itself over HTTP.
+    fn own_summary(&self) -> Option<&HealthSummary> {
+        match &self.status {
+            Err(NoStatus::Failed(failure)) if failure.is_refusal_by(self.member.id) => {
+                failure.refusal.as_deref()
+            }
+            _ => self.summary.as_ref(),
+        }
+    }
+
+    pub(super) fn data_loss(&self) -> Option<DataLoss> {
+        self.own_summary()?.data_loss
+    }
+
+    pub(super) fn is_tls_reload_failing(&self) -> bool {
+        self.own_summary().is_some_and(|summary| summary.is_tls_reload_failing)
+    }
+
+    fn describe_tls_reload(&self) -> String {
+        let mut lines =
+            vec![format!("Member {} cannot reload its TLS files, and uses the previous ones.", self.name())];
+        lines.extend(self.tls_reload_errors.iter().map(|error| printable(error.as_bytes())));
+        if self.tls_reload_errors.is_empty() {
+            lines.push("Its log names the files.".into());
+        }
+        lines.push("Correct them before it restarts, or it fails to start or rejects connections.".into());
+        lines.join("\n")
+    }
+
     /// Returns why the member refuses calls, if it has said so in its status or when it refused that call.
     fn refusal(&self) -> Option<Impairment<'_>> {
         let says = |error: ApiError| match &self.status {
@@ -141,24 +184,37 @@ impl MemberReport {
             Err(NoStatus::Failed(failure)) => failure.error.server_message() == Some(error.text()),
             Err(_) => false,
         };
-        match &self.status {
-            _ if says(ApiError::Switching) => Some(Impairment::Trial),
-            _ if says(ApiError::Repairing) => Some(Impairment::Repairing),
-            Err(NoStatus::Failed(failure)) if failure.is_refusal_by(self.member.id) => Some(
-                failure.refusal.as_ref()?.stuck.as_ref().map_or(Impairment::CatchingUp, Impairment::Stuck),
-            ),
-            _ => None,
+        let stuck = self.own_summary().and_then(|summary| summary.stuck.as_ref());
+        let refuses = match &self.status {
+            Err(NoStatus::Failed(failure)) => failure.is_refusal_by(self.member.id),
+            Err(NoStatus::Withheld) => {
+                stuck.is_some() || self.own_summary().is_some_and(|own| own.is_starting)
+            }
+            _ => false,
+        };
+        if says(ApiError::Switching) {
+            Some(Impairment::Trial)
+        } else if let Some(loss) = self.data_loss() {
+            // A repair cannot complete while the member is stuck.
+            Some(stuck.map_or(Impairment::Lost(loss), Impairment::Stuck))
+        } else if says(ApiError::Repairing) {
+            Some(Impairment::Repairing)
+        } else {
+            refuses.then(|| stuck.map_or(Impairment::CatchingUp, Impairment::Stuck))
         }
     }
 
     pub(super) fn role(&self) -> &'static str {
         match &self.status {
+            _ if self.data_loss().is_some() => "damaged",
+            _ if self.is_of_other_founding => "separate",
             _ if matches!(self.refusal(), Some(Impairment::Stuck(_))) => "shedding",
             _ if self.refusal().is_some() => "waiting",
             Ok(status) if status.leader == self.member.id => "leader",
             Ok(status) if status.is_learner => "learner",
             Ok(_) => "follower",
             Err(NoStatus::NoUrl(NoClientUrl::NotStarted)) => "unstarted",
+            Err(NoStatus::Withheld) => "running",
             Err(_) => "unreachable",
         }
     }
@@ -174,6 +230,10 @@ impl Survey {
     /// Returns the number of committed Raft entries that the member of `report` has yet to apply. The members
     /// respond at slightly different times, so a small number means nothing on a busy cluster.
     pub(super) fn lag(&self, report: &MemberReport) -> Option<u64> {
+        // The indexes of unrelated logs cannot be compared.
+        if self.is_split() {
+            return None;
+        }
         let statuses = self.members.iter().filter_map(|report| report.status.as_ref().ok());
         let committed = statuses.map(|status| status.raft_index).max()?;
         Some(committed.saturating_sub(report.status.as_ref().ok()?.raft_applied_index))
@@ -182,12 +242,17 @@ impl Survey {
     /// Returns why a quorum cannot count on the member of `report`, if it has said so. Its own response is newer
     /// than what its peers have heard.
     pub(super) fn impairment<'a>(&'a self, report: &'a MemberReport) -> Option<Impairment<'a>> {
-        if let Some(refusal) = report.refusal() {
-            return Some(refusal);
-        }
         let heard = self.members.iter().flat_map(|peer| &peer.health);
-        let health = report.health.iter().chain(heard).find(|health| health.member_id == report.member.id)?;
-        health.stuck.as_ref().map(Impairment::Stuck).or(health.is_repairing.then_some(Impairment::Repairing))
+        let health = report.health.iter().chain(heard).find(|health| health.member_id == report.member.id);
+        let repairing = health.filter(|health| health.is_repairing).map(|_| Impairment::Repairing);
+        match report.refusal() {
+            // A member of another founding never catches up.
+            Some(Impairment::CatchingUp) if report.is_of_other_founding => None,
+            // The summary of version 0.1.0 does not mention lost data, but the peers know of the repair.
+            Some(Impairment::CatchingUp) => repairing.or(Some(Impairment::CatchingUp)),
+            Some(refusal) => Some(refusal),
+            None => health?.stuck.as_ref().map(Impairment::Stuck).or(repairing),
+        }
     }
 
     pub(super) fn voters(&self) -> Voters {
@@ -196,25 +261,59 @@ impl Survey {
         };
         Voters {
             total: count(&|_| true),
-            responding: count(&|report| report.status.is_ok()),
+            responding: count(&|report| report.status.is_ok() || report.own_summary().is_some()),
             working: count(&|report| report.has_leader() && self.impairment(report).is_none()),
         }
     }
 
-    /// Returns the reasons why the cluster is unhealthy. Further lines of a reason give advice.
-    pub(super) fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
+    /// Returns whether no repair can ever complete. A lost WAL needs a leader, which the voters that have theirs must
+    /// elect. A damaged store needs one intact member, which may be a learner.
+    fn is_beyond_repair(&self) -> bool {
+        let voters = self.voters();
+        let can_vote =
+            |report: &&MemberReport| !report.member.is_learner && report.data_loss() != Some(DataLoss::Wal);
+        let can_elect = self.members.iter().filter(can_vote).count() as u64 >= voters.quorum();
+        let can_have_leader = can_elect || self.members.iter().any(MemberReport::has_leader);
+        let may_have_store = self.members.iter().any(|report| report.data_loss() != Some(DataLoss::Store));
+        !(self.lacks_member_list || (can_have_leader && may_have_store))
+    }
+
+    /// Returns the problems that concern the cluster as a whole.
+    fn cluster_problems(&self) -> Vec<String> {
+        let mut problems = Vec::from_iter(self.fall.as_ref().map(RevisionFall::describe));
         let voters @ Voters { total, responding, working } = self.voters();
         let needed = format!("A quorum needs {} of the {total} voting members", voters.quorum());
-        if responding < voters.quorum() {
+        if self.lacks_member_list {
+            problems.push(
+                "No member has given its full status.\n\
+                 Without its data or a quorum, a member may give it only to a client\n\
+                 certificate of the user root."
+                    .into(),
+            );
+        } else if responding < voters.quorum() {
             problems.push(format!("{needed}, but {responding} responded."));
         } else if working < voters.quorum() {
             problems.push(format!("{needed}, but {working} can store and apply."));
         }
+        if self.members.len() > 1 && self.members.iter().all(|report| report.data_loss().is_some()) {
+            let which = if self.lacks_member_list { "members that respond" } else { "members" };
+            problems.push(format!("All {which} wait for a repair, and none of them has intact data."));
+        }
+        problems
+    }
+
+    /// Returns the reasons why the cluster is unhealthy. Further lines of a reason give advice.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let mut problems = self.cluster_problems();
         for report in &self.members {
             let (name, impairment) = (report.name(), self.impairment(report));
             problems.extend(impairment.map(|impairment| impairment.describe(&name)));
+            problems.extend(report.is_tls_reload_failing().then(|| report.describe_tls_reload()));
             match &report.status {
+                Err(_) if report.is_of_other_founding => problems.push(format!(
+                    "Member {name} runs, but belongs to another founding than its peers.\n\
+                     Their data is unrelated, and either side may have your keys."
+                )),
                 Err(_) if self.snapshots.get(&report.member.id).is_some_and(|sent| !sent.is_stalled) => {
                     problems.push(format!(
                         "Member {name} is catching up, and does not serve clients yet. Do not restart it."
@@ -256,15 +355,24 @@ impl Survey {
 
     /// Returns the route of the disaster recovery guide that the problems lead to, if they may need one. A member that has
     /// a leader shows that there is a quorum, even if this host cannot reach the others.
-    pub(super) fn advice(&self) -> Option<&'static str> {
+    pub(super) fn advice(&self) -> Option<Advice> {
         let is_bad = |report: &MemberReport| {
             let is_recovering =
                 self.impairment(report).is_some() || self.snapshots.contains_key(&report.member.id);
             !report.has_leader() && !is_recovering && report.role() != "unstarted"
         };
-        let route = if self.members.iter().any(MemberReport::has_leader) { REPAIR } else { RESTORE };
-        let needs_route = route == RESTORE || self.members.iter().any(is_bad);
-        if self.is_split() { Some(REUNITE) } else { needs_route.then_some(route) }
+        if self.is_split() {
+            Some(Advice::Reunite)
+        } else if self.is_beyond_repair() {
+            Some(Advice::Restore)
+        } else if !self.members.iter().any(MemberReport::has_leader) {
+            Some(Advice::StartOrRestore)
+        } else if self.fall.is_some() {
+            // A repair would replace the data of a member that may be the last one to have the higher revision.
+            Some(Advice::RaiseRevision)
+        } else {
+            self.members.iter().any(is_bad).then_some(Advice::Repair)
+        }
     }
 }
 
@@ -274,7 +382,7 @@ mod tests {
     use engine::replica::{Condition, StuckCause};
     use engine::types::MemberId;
     use net::pb::etcdserverpb::{Member, StatusResponse};
-    use net::status::{HealthSummary, SnapshotReport};
+    use net::status::{SnapshotReport, StatusReport};
     use service::rpc::health_report::{member_health, stuck_report};
 
     use super::*;
@@ -287,17 +395,11 @@ mod tests {
     }
 
     fn cluster_of(size: u64) -> Survey {
-        let report = |id: u64| MemberReport {
-            member: Member { id, name: format!("m{id}"), ..Default::default() },
-            endpoint: None,
-            status: Ok(StatusResponse {
-                leader: 1,
-                raft_index: 9,
-                raft_applied_index: 9,
-                ..Default::default()
-            }),
-            health: Vec::new(),
-            kontiki_version: None,
+        let report = |id: u64| {
+            let member = Member { id, name: format!("m{id}"), ..Default::default() };
+            let status =
+                StatusResponse { leader: 1, raft_index: 9, raft_applied_index: 9, ..Default::default() };
+            MemberReport::new(member, None, Ok(status))
         };
         Survey { members: (1..=size).map(report).collect(), ..Survey::default() }
     }
@@ -330,12 +432,12 @@ mod tests {
             let (mut survey, endpoint) = (healthy(), Endpoint::parse("a:1", false));
             assert_eq!(survey.advice(), None);
             survey.members[2].status = Err(NoStatus::Failed(RequestError::new(&endpoint, error).into()));
-            assert_eq!(survey.advice(), Some(REPAIR));
+            assert_eq!(survey.advice(), Some(Advice::Repair));
             // The leader reaches a member that this host does not.
             survey.members[1].status = closed(None);
-            assert_eq!(survey.advice(), Some(REPAIR));
+            assert_eq!(survey.advice(), Some(Advice::Repair));
             survey.members[0].status.as_mut().unwrap().leader = 0;
-            assert_eq!(survey.advice(), Some(RESTORE));
+            assert_eq!(survey.advice(), Some(Advice::StartOrRestore));
             assert!(survey.voters().describe().starts_with("No quorum was found: 0 of 3 voters"));
         }
     }
@@ -381,6 +483,128 @@ mod tests {
     fn closed(refusal: Option<HealthSummary>) -> Result<StatusResponse, NoStatus> {
         let failure = RequestError::new(&Endpoint::parse("a:1", false), client::Error::Http("closed".into()));
         Err(NoStatus::Failed(RequestError { refusal: refusal.map(Box::new), ..failure }.into()))
+    }
+
+    /// Returns a cluster without a leader, whose members have these `losses` and then refuse calls.
+    fn after(losses: &[Option<DataLoss>]) -> Survey {
+        let mut survey = cluster_of(losses.len() as u64);
+        for (report, &data_loss) in survey.members.iter_mut().zip(losses) {
+            let member_id = format!("{:x}", report.member.id);
+            let summary =
+                HealthSummary { member_id, is_starting: true, data_loss, ..HealthSummary::default() };
+            report.status =
+                if data_loss.is_some() { closed(Some(summary)) } else { Ok(StatusResponse::default()) };
+        }
+        survey
+    }
+
+    const WAL: Option<DataLoss> = Some(DataLoss::Wal);
+    const STORE: Option<DataLoss> = Some(DataLoss::Store);
+
+    #[test]
+    fn members_that_have_lost_data_are_named() {
+        assert_eq!(
+            first_lines(&after(&[WAL, STORE, WAL])),
+            [
+                "A quorum needs 2 of the 3 voting members, but 0 can store and apply.",
+                "All members wait for a repair, and none of them has intact data.",
+                "Member m1 has lost its WAL or all its data, and waits for a repair.",
+                "Member m2 has a damaged index or history, and waits for a repair.",
+                "Member m3 has lost its WAL or all its data, and waits for a repair.",
+            ]
+        );
+        let mut survey = healthy();
+        survey.members[2] = after(&[None, None, WAL]).members.remove(2);
+        assert_eq!(
+            (survey.members[2].role(), survey.problems().len(), survey.advice()),
+            ("damaged", 1, None)
+        );
+    }
+
+    #[test]
+    fn restore_is_unconditional_only_if_no_repair_can_complete() {
+        for (losses, expected) in [
+            (&[WAL, WAL, None][..], Advice::Restore),
+            (&[WAL, WAL, WAL, None, None], Advice::Restore),
+            (&[STORE, STORE, STORE], Advice::Restore),
+            (&[WAL, None, None], Advice::StartOrRestore),
+            (&[WAL, WAL, None, None, None], Advice::StartOrRestore),
+            (&[STORE, STORE, None], Advice::StartOrRestore),
+            (&[STORE, STORE, WAL], Advice::StartOrRestore),
+        ] {
+            assert_eq!(after(losses).advice(), Some(expected), "{losses:?}");
+        }
+        // A learner can supply a store, but it has no vote.
+        for (loss, expected) in [(STORE, Advice::StartOrRestore), (WAL, Advice::Restore)] {
+            let mut survey = after(&[loss, loss, STORE, None]);
+            survey.members[3].member.is_learner = true;
+            assert_eq!(survey.advice(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn without_a_member_list_nothing_is_concluded_about_the_quorum() {
+        let survey = Survey { lacks_member_list: true, ..after(&[WAL, WAL]) };
+        assert_eq!(survey.advice(), Some(Advice::StartOrRestore));
+        assert_eq!(
+            first_lines(&survey)[..2],
+            [
+                "No member has given its full status.",
+                "All members that respond wait for a repair, and none of them has intact data."
+            ]
+        );
+    }
+
+    #[test]
+    fn peers_reveal_the_repair_of_a_member_whose_summary_does_not() {
+        let mut survey = healthy();
+        survey.members[1].status =
+            closed(Some(HealthSummary { member_id: "2".into(), ..HealthSummary::default() }));
+        tell(&mut survey, 0, 2, Condition::Repairing);
+        assert_eq!(first_lines(&survey), ["Member m2 is repairing or verifying its data."]);
+    }
+
+    #[test]
+    fn member_of_another_founding_is_neither_unstarted_nor_in_need_of_a_repair() {
+        let starting = HealthSummary { member_id: "3".into(), is_starting: true, ..HealthSummary::default() };
+        for status in [Err(NoStatus::NoUrl(NoClientUrl::NotStarted)), closed(Some(starting))] {
+            let mut survey = healthy();
+            survey.members[2].status = status;
+            let peer = net::status::MemberReport {
+                id: "3".into(),
+                is_of_other_founding: true,
+                ..Default::default()
+            };
+            survey.add_page(0, StatusReport { members: vec![peer], ..StatusReport::default() });
+            assert_eq!(
+                first_lines(&survey),
+                ["Member m3 runs, but belongs to another founding than its peers."]
+            );
+            assert_eq!((survey.members[2].role(), survey.advice()), ("separate", Some(Advice::Reunite)));
+        }
+    }
+
+    #[test]
+    fn fallen_revision_is_a_problem_that_no_repair_solves() {
+        let (mut survey, mut page) = (healthy(), StatusReport::default());
+        page.store.revision = 1;
+        page.store.fallen_from_revision = Some(50);
+        survey.add_page(0, page);
+        assert_eq!(first_lines(&survey), ["The revision has fallen from 50 to 1, so watchers miss events."]);
+        survey.members[2].status = closed(None);
+        assert_eq!(survey.advice(), Some(Advice::RaiseRevision));
+    }
+
+    #[test]
+    fn failed_tls_reload_is_a_problem_also_if_the_files_are_withheld() {
+        let mut survey = healthy();
+        let page = StatusReport { tls_reload_errors: vec!["a.crt: \x1b".into()], ..StatusReport::default() };
+        survey.members[1].summary = Some(page.clone().into());
+        assert!(survey.problems()[0].contains("m2 cannot reload its TLS files"));
+        assert!(survey.problems()[0].contains("Its log names the files"));
+        survey.add_page(1, page);
+        assert!(survey.problems()[0].contains("\na.crt: ") && !survey.problems()[0].contains('\x1b'));
+        assert_eq!((survey.voters().failure_tolerance(), survey.advice()), (1, None));
     }
 
     #[test]
@@ -489,7 +713,7 @@ mod tests {
         (status.leader, status.errors) = (0, vec![ApiError::NoLeader.text().into(), "new\nerror".into()]);
         let [foreign, reference] = ["a:1", "b:1"].map(|address| Endpoint::parse(address, false));
         survey.mismatches.push((foreign, Mismatch::OtherLeader(reference)));
-        assert_eq!(survey.advice(), Some(REUNITE));
+        assert_eq!(survey.advice(), Some(Advice::Reunite));
         assert_eq!(
             first_lines(&survey),
             [

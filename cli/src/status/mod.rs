@@ -1,8 +1,9 @@
 //! `kontiki status`: shows the state of each member, and whether the cluster is healthy.
 //!
-//! `survey` asks the members, `health` interprets their responses, and this module prints the result. With
-//! `--web`, `web` serves the status pages that `upstream` fetches from the members.
+//! `survey` asks the members, `health` interprets their responses and chooses the `advice`, and this module prints the
+//! result. With `--web`, `web` serves the status pages that `upstream` fetches from the members.
 
+mod advice;
 mod health;
 mod survey;
 mod upstream;
@@ -24,7 +25,9 @@ use crate::connection::ConnectionArgs;
 use crate::json;
 use crate::output::{Format, OutputArgs, note, print_line, printable, size, table};
 
-use health::{Impairment, RESTORE};
+use advice::Advice;
+use health::Impairment;
+use survey::survey_summaries;
 pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -32,6 +35,8 @@ Examples:
   kontiki status
   kontiki status --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root -w json
   kontiki status --web --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root";
+
+const LOGIN_STALLED: &str = "No member could check the password, which needs a quorum.";
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
@@ -56,13 +61,21 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
         return client::block_on(web::serve(client, args.web_port));
     }
     let surveyed = client::block_on(async {
-        let (mut survey, problems) = survey_even_without_login(&client).await?;
-        survey.read_status_pages(&client).await;
-        Ok((survey, problems))
+        match survey_even_without_login(&client).await {
+            Ok((mut survey, problems)) => {
+                survey.read_status_pages(&client).await;
+                Ok((survey, problems))
+            }
+            Err(error) if suggests_lost_quorum(&error) => {
+                let problems = login_problems(&error);
+                survey_summaries(&client).await.map(|survey| (survey, problems)).ok_or(error)
+            }
+            Err(error) => Err(error),
+        }
     });
     let (survey, mut problems) = match surveyed {
         Err(error) if suggests_lost_quorum(&error) => {
-            note(format_args!("error: {error}\n{RESTORE}"));
+            note(format_args!("error: {error}\n{}", Advice::StartOrRestore));
             return Ok(ExitCode::FAILURE);
         }
         result => result?,
@@ -100,6 +113,19 @@ fn suggests_lost_quorum(error: &CommandError) -> bool {
     }
 }
 
+/// Returns what `error` says about the credentials. The members that have rejected them may be healthy.
+fn login_problems(error: &CommandError) -> Vec<String> {
+    match error {
+        CommandError::Request(failures) => {
+            let denials =
+                failures.iter().filter(|failure| failure.is_from_server() && failure.is_rejection());
+            denials.map(RequestError::to_string).collect()
+        }
+        CommandError::LoginStalled(_) => vec![LOGIN_STALLED.into()],
+        _ => Vec::new(),
+    }
+}
+
 /// Surveys the cluster, and returns any problem with logging in.
 ///
 /// A password can be checked only by a cluster that has a quorum. If that check stalls, a second attempt without
@@ -116,9 +142,7 @@ async fn survey_even_without_login(client: &Client) -> Result<(Survey, Vec<Strin
             if client.credentials.is_some() && failures.iter().any(has_stalled) =>
         {
             match survey(&Client { credentials: None, ..client.clone() }).await {
-                Ok(survey) => {
-                    Ok((survey, vec!["No member could check the password, which needs a quorum.".into()]))
-                }
+                Ok(survey) => Ok((survey, vec![LOGIN_STALLED.into()])),
                 Err(CommandError::Request(second)) if second.iter().any(RequestError::is_from_server) => {
                     let states = second.iter().map(|failure| describe_without_login(client, failure));
                     Err(CommandError::LoginStalled(join_all(states).await))
@@ -183,7 +207,9 @@ fn to_table(survey: &Survey) -> String {
         Some(format!("\n\n{}", describe_snapshot(&report.name(), survey.snapshots.get(&report.member.id)?)))
     });
     let verdict = if survey.is_split() {
-        "The endpoints do not form one cluster.".into()
+        "The members do not form one cluster.".into()
+    } else if survey.lacks_member_list {
+        "No member lists the cluster, so the table has only those in --endpoints.".into()
     } else {
         survey.voters().describe()
     };
@@ -233,7 +259,9 @@ fn to_json(survey: &Survey, is_healthy: bool) -> Value {
             "Certificates": certificates.map(|file| &file.expiry).collect::<Vec<_>>(),
             "Alarms": alarms_of(survey, report),
             "Stuck": stuck,
-            "IsRepairing": impairment == Some(Impairment::Repairing),
+            "IsRepairing": report.data_loss().is_some() || impairment == Some(Impairment::Repairing),
+            "DataLoss": report.data_loss(),
+            "IsTlsReloadFailing": report.is_tls_reload_failing(),
             "FailureTolerance": if survey.is_split() { 0 } else { survey.voters().failure_tolerance() },
             "IsClusterHealthy": is_healthy,
         })

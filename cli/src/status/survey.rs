@@ -18,7 +18,7 @@ use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, Respo
 use net::pb::member_health::{HealthResponse, MemberHealth};
 use net::tls::expiry::{CertificateExpiry, ExpiryState};
 use serde::Deserialize;
-use service::http::status::{DATA_PATH, SnapshotReport, StatusReport};
+use service::http::status::{DATA_PATH, HealthSummary, SnapshotReport, StatusReport};
 
 use crate::cluster::{self, CommandError, NoClientUrl, RequestError};
 use crate::output::printable;
@@ -41,6 +41,19 @@ pub(crate) struct Survey {
     pub(crate) snapshots: BTreeMap<u64, SnapshotReport>,
     /// The certificate files of the members, starting with the one that expires first.
     pub(crate) certificates: Vec<MemberCertificate>,
+    /// The evidence that the cluster serves a lower revision than it once had, if there is any.
+    pub(crate) fall: Option<RevisionFall>,
+    /// Whether no member has listed the cluster, so that `members` has only those at the given endpoints.
+    pub(crate) lacks_member_list: bool,
+}
+
+/// Evidence that the revision of a cluster has fallen.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RevisionFall {
+    pub(crate) from: i64,
+    pub(crate) to: i64,
+    /// The endpoint of the member that is at the higher revision, or `None` if a backup has seen it.
+    pub(crate) witness: Option<Endpoint>,
 }
 
 /// One certificate file of a member.
@@ -55,13 +68,14 @@ pub(crate) struct MemberCertificate {
 }
 
 impl Survey {
-    /// Returns whether the endpoints that responded do not form one cluster.
+    /// Returns whether the endpoints that responded, and the peers that they have met, do not form one cluster.
     pub(super) fn is_split(&self) -> bool {
-        self.mismatches.iter().any(|(_, mismatch)| !matches!(mismatch, Mismatch::Unknown(_)))
+        self.members.iter().any(|report| report.is_of_other_founding)
+            || self.mismatches.iter().any(|(_, mismatch)| !matches!(mismatch, Mismatch::Unknown(_)))
     }
 
-    /// Adds what etcd's API does not report: the snapshots and certificates. A member is left out if it
-    /// is etcd, or if the client may not read its status page.
+    /// Adds what etcd's API does not report. A member is left out if it is etcd. If the client may not read its status
+    /// page, only the public summary is added.
     pub(super) async fn read_status_pages(&mut self, client: &Client) {
         let token = self.token.as_ref().map(|token| token.0.as_str());
         let read = async |report: &MemberReport| {
@@ -70,28 +84,47 @@ impl Survey {
             let endpoint = endpoint.filter(|_| has_page)?;
             let response = client.http(endpoint, DATA_PATH, token, None).await.ok()?;
             let page = serde_json::from_slice::<StatusReport>(&response.body).ok();
-            page.filter(|page| page.member_id == format!("{:x}", report.member.id))
-        };
-        let pages = join_all(self.members.iter().map(&read)).await;
-        for (report, page) in self.members.iter().zip(pages) {
-            let Some(StatusReport { members, certificates, time_unix_ms, .. }) = page else {
-                continue;
+            let summary = match &page {
+                Some(page) => HealthSummary::from(page.clone()),
+                None => cluster::own_health(client, endpoint).await?,
             };
-            if report.role() == "leader" {
-                self.snapshots = members
-                    .into_iter()
-                    .filter_map(|member| Some((u64::from_str_radix(&member.id, 16).ok()?, member.snapshot?)))
-                    .collect();
+            (summary.member_id == format!("{:x}", report.member.id)).then_some((summary, page))
+        };
+        let responses = join_all(self.members.iter().map(&read)).await;
+        for (index, response) in responses.into_iter().enumerate() {
+            let Some((summary, page)) = response else { continue };
+            self.members[index].summary = Some(summary);
+            if let Some(page) = page {
+                self.add_page(index, page);
             }
-            let (name, now) = (report.name(), time_unix_ms / 1000);
-            self.certificates.extend(certificates.into_iter().map(|expiry| MemberCertificate {
-                member_id: report.member.id,
-                state: expiry.state(now),
-                description: format!("On member {name}, {}.", printable(expiry.describe(now).as_bytes())),
-                expiry,
-            }));
         }
         self.certificates.sort_by_key(|certificate| certificate.expiry.not_after_unix_seconds);
+    }
+
+    /// Adds the `page` of the member at `index`.
+    pub(super) fn add_page(&mut self, index: usize, page: StatusReport) {
+        let is_leader = self.members[index].role() == "leader";
+        for peer in page.members {
+            let is_peer = |report: &&mut MemberReport| format!("{:x}", report.member.id) == peer.id;
+            let Some(report) = self.members.iter_mut().find(is_peer) else { continue };
+            // The founding of a member that has given its status has been compared already.
+            report.is_of_other_founding |= peer.is_of_other_founding && report.status.is_err();
+            if let Some(snapshot) = peer.snapshot.filter(|_| is_leader) {
+                self.snapshots.insert(report.member.id, snapshot);
+            }
+        }
+        if let Some(from) = page.store.fallen_from_revision {
+            self.fall.get_or_insert(RevisionFall { from, to: page.store.revision, witness: None });
+        }
+        let report = &mut self.members[index];
+        report.tls_reload_errors = page.tls_reload_errors;
+        let (name, now) = (report.name(), page.time_unix_ms / 1000);
+        self.certificates.extend(page.certificates.into_iter().map(|expiry| MemberCertificate {
+            member_id: report.member.id,
+            state: expiry.state(now),
+            description: format!("On member {name}, {}.", printable(expiry.describe(now).as_bytes())),
+            expiry,
+        }));
     }
 }
 
@@ -105,6 +138,32 @@ pub(crate) struct MemberReport {
     pub(crate) health: Vec<MemberHealth>,
     /// The version of Kontiki, or `None` if the member is etcd or did not say.
     pub(crate) kontiki_version: Option<String>,
+    /// The member's public summary, if it has been asked for it. A refusal in `status` has its own.
+    pub(crate) summary: Option<HealthSummary>,
+    /// The reasons why the member cannot reload its TLS files, if the client may read them.
+    pub(crate) tls_reload_errors: Vec<String>,
+    /// Whether the member has not given its status, and a peer has found that it belongs to another founding.
+    pub(crate) is_of_other_founding: bool,
+}
+
+impl MemberReport {
+    /// Describes a member of which only `status` is known.
+    pub(super) fn new(
+        member: Member,
+        endpoint: Option<Endpoint>,
+        status: Result<StatusResponse, NoStatus>,
+    ) -> MemberReport {
+        MemberReport {
+            member,
+            endpoint,
+            status,
+            health: Vec::new(),
+            kontiki_version: None,
+            summary: None,
+            tls_reload_errors: Vec::new(),
+            is_of_other_founding: false,
+        }
+    }
 }
 
 /// The reason why the status of a member is unknown.
@@ -118,6 +177,9 @@ pub(crate) enum NoStatus {
         "its client URL {0} leads to another member from here; add a URL that leads to it to --endpoints"
     )]
     OtherMember(Endpoint),
+    /// The member has given only its public summary.
+    #[error("it has not given its status to this client")]
+    Withheld,
 }
 
 /// The reason why an endpoint does not fit into the surveyed cluster. Its text continues a sentence about the endpoint.
@@ -128,6 +190,10 @@ pub(crate) enum Mismatch {
         "is at revision {revision}, and belongs to a different cluster than {other}, which is at {other_revision}"
     )]
     OtherCluster { revision: i64, other: Endpoint, other_revision: i64 },
+    #[error(
+        "is at revision {revision}, and belongs to another founding than {other}, which is at {other_revision}"
+    )]
+    OtherFounding { revision: i64, other: Endpoint, other_revision: i64 },
     #[error("has the same cluster ID and member ID as {0}, but is a different process")]
     Twin(Endpoint),
     #[error("leads to the member {0:x}, which is not in the member list of {1}")]
@@ -154,6 +220,13 @@ struct Contact {
 }
 
 impl Contact {
+    /// Returns whether this member and `other` have the same cluster ID, but logs that are unrelated.
+    fn is_of_other_founding(&self, other: &Contact) -> bool {
+        let foundings =
+            FoundingId::decode(self.health.founding_id).zip(FoundingId::decode(other.health.founding_id));
+        self.cluster_id == other.cluster_id && foundings.is_some_and(|(own, other)| !own.is_related_to(other))
+    }
+
     /// Compares this contact with the `reference`, and with the `earlier` contacts. Two members with the same leader share
     /// a log, so a difference between their member lists only shows that one of them lags.
     fn mismatch(&self, reference: &Contact, earlier: &[Contact]) -> Option<Mismatch> {
@@ -165,15 +238,17 @@ impl Contact {
             (other.cluster_id, other.member_id) == (self.cluster_id, self.member_id)
                 && (lists_differ || differ(other.health.process_id, self.health.process_id))
         };
-        let foundings =
-            FoundingId::decode(self.health.founding_id).zip(FoundingId::decode(reference.health.founding_id));
         let at = reference.endpoint.clone();
         if let Some(twin) = earlier.iter().find(is_twin) {
             Some(Mismatch::Twin(twin.endpoint.clone()))
-        } else if self.cluster_id != reference.cluster_id
-            || foundings.is_some_and(|(own, other)| !own.is_related_to(other))
-        {
+        } else if self.cluster_id != reference.cluster_id {
             Some(Mismatch::OtherCluster {
+                revision: self.revision,
+                other: at,
+                other_revision: reference.revision,
+            })
+        } else if self.is_of_other_founding(reference) {
+            Some(Mismatch::OtherFounding {
                 revision: self.revision,
                 other: at,
                 other_revision: reference.revision,
@@ -237,7 +312,53 @@ async fn survey_once(client: &Client) -> Result<Survey, CommandError> {
     let Known { client, mut contacts, failures, http_endpoints } = known;
     contacts.extend(found.into_iter().flatten().filter(|found| !client.endpoints.contains(&found.endpoint)));
     let mismatches = find_mismatches(&contacts, &failures, &members);
-    Ok(Survey { members, mismatches, http_endpoints, token: client.token, ..Survey::default() })
+    let fall = find_fall(&contacts);
+    Ok(Survey { members, mismatches, fall, http_endpoints, token: client.token, ..Survey::default() })
+}
+
+/// Describes the members at the endpoints of `client` by their public summaries. This is all that can be learned if
+/// [`survey`] has failed because no member gives its list of members, as members without data or a quorum may not.
+///
+/// Returns `None` unless one of the members is starting or has lost data.
+pub(super) async fn survey_summaries(client: &Client) -> Option<Survey> {
+    let ask = |endpoint| cluster::try_own_health(client, endpoint);
+    let responses = join_all(client.endpoints.iter().map(ask)).await;
+    if !responses.iter().flatten().any(|summary| summary.is_starting || summary.data_loss.is_some()) {
+        return None;
+    }
+    let mut survey = Survey { lacks_member_list: true, ..Survey::default() };
+    for (endpoint, response) in client.endpoints.iter().zip(responses) {
+        match response {
+            Ok(summary) => {
+                let id = u64::from_str_radix(&summary.member_id, 16).ok()?;
+                let member = Member { id, name: summary.name.clone(), ..Member::default() };
+                let report = MemberReport::new(member, Some(endpoint.clone()), Err(NoStatus::Withheld));
+                survey.members.push(MemberReport { summary: Some(summary), ..report });
+            }
+            Err(error) => {
+                let failure = Arc::new(RequestError::new(endpoint, error));
+                survey.mismatches.push((endpoint.clone(), Mismatch::Unknown(failure)));
+            }
+        }
+    }
+    survey.members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
+    // Several endpoints may lead to one member.
+    survey.members.dedup_by_key(|report| report.member.id);
+    Some(survey)
+}
+
+/// Finds a member that has a leader, and so serves clients, below the revision of another founding of its cluster.
+fn find_fall(contacts: &[Contact]) -> Option<RevisionFall> {
+    contacts.iter().filter(|contact| contact.status.leader != 0).find_map(|serving| {
+        let others = contacts.iter().filter(|other| other.is_of_other_founding(serving));
+        let highest =
+            others.max_by_key(|other| other.revision).filter(|other| other.revision > serving.revision)?;
+        Some(RevisionFall {
+            from: highest.revision,
+            to: serving.revision,
+            witness: Some(highest.endpoint.clone()),
+        })
+    })
 }
 
 /// Returns the `contacts` that disagree with the first one, and the `failures` that concern none of the `members`.
@@ -337,7 +458,10 @@ impl Known {
         let contact = outcome.clone().ok();
         let health = contact.iter().flat_map(|contact| contact.health.members.clone()).collect();
         let status = outcome.map(|contact| contact.status);
-        (MemberReport { member: member.clone(), endpoint: asked, status, health, kontiki_version }, contact)
+        (
+            MemberReport { health, kontiki_version, ..MemberReport::new(member.clone(), asked, status) },
+            contact,
+        )
     }
 
     /// Returns the response of the member `id` at `endpoint`, which is asked unless it has responded already.
@@ -396,7 +520,7 @@ mod tests {
             (with(second.clone(), |other| other.cluster_id = 8), "belongs to a different cluster"),
             (
                 with(second.clone(), |other| other.health.founding_id = 5 << 32 | 8),
-                "is at revision 20, and belongs",
+                "is at revision 20, and belongs to another founding",
             ),
             // This member was restored from another file, and has never had a leader.
             (with(second, |other| other.health.founding_id = 6 << 32), "than http://m1:1, which is at 10"),
@@ -408,6 +532,18 @@ mod tests {
             let found = mismatches(&mut [first.clone(), other]);
             assert!(matches!(&found[..], [text] if text.contains(expected)), "{expected}: {found:?}");
         }
+    }
+
+    #[test]
+    fn revision_has_fallen_if_the_founding_that_serves_is_below_another() {
+        let refounded = |id, leader| with(view(id, leader, &[1, 2]), |other| other.health.founding_id = 7);
+        let expected = Some(RevisionFall { from: 20, to: 10, witness: Some(Endpoint::parse("m2:1", false)) });
+        assert_eq!(find_fall(&[refounded(1, 1), view(2, 0, &[1, 2])]), expected);
+        assert_eq!(find_fall(&[view(2, 0, &[1, 2]), refounded(1, 1)]), expected);
+        // These are a member from before a restore, a member that lags, and an unrelated cluster.
+        assert_eq!(find_fall(&[view(1, 0, &[1, 2]), refounded(2, 2)]), None);
+        assert_eq!(find_fall(&[view(1, 2, &[1, 2]), view(2, 2, &[1, 2])]), None);
+        assert_eq!(find_fall(&[view(1, 1, &[1]), with(refounded(2, 2), |other| other.cluster_id = 8)]), None);
     }
 
     #[test]
@@ -436,13 +572,11 @@ mod tests {
             })
         };
         let failures = [failure("down:1", None), failure("http:1", Some(1)), failure("other:1", Some(2))];
-        let member = MemberReport {
-            member: Member { id: 1, ..Member::default() },
-            endpoint: Some(failures[0].endpoint.clone()),
-            status: Err(NoStatus::Failed(failures[0].clone())),
-            health: Vec::new(),
-            kontiki_version: None,
-        };
+        let member = MemberReport::new(
+            Member { id: 1, ..Member::default() },
+            Some(failures[0].endpoint.clone()),
+            Err(NoStatus::Failed(failures[0].clone())),
+        );
         let found = find_mismatches(&[], &failures, &[member]);
         assert!(
             matches!(&found[..], [(at, Mismatch::Unknown(_))] if *at == failures[2].endpoint),

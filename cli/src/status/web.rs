@@ -22,7 +22,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use service::http::access::Initiator;
-use service::http::status::{CONFIG_PATH, DATA_PATH, is_page_file};
+use service::http::status::{CONFIG_PATH, DATA_PATH, HEALTH_PATH, is_page_file};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::upstream::{Upstream, parse_id};
@@ -131,7 +131,7 @@ fn admit<'a, B>(request: &'a Request<B>, secret: &str) -> Result<(u64, &'a str),
         Some((parse_id(id)?, path))
     });
     target
-        .filter(|(_, path)| is_page_file(path) || [DATA_PATH, CONFIG_PATH].contains(path))
+        .filter(|(_, path)| is_page_file(path) || [DATA_PATH, HEALTH_PATH, CONFIG_PATH].contains(path))
         .ok_or((StatusCode::NOT_FOUND, "This proxy serves only the status page."))
 }
 
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn only_reads_of_the_page_and_its_reports_are_forwarded() {
-        for path in ["/status", "/status/page.js", "/status/data", "/status/config"] {
+        for path in ["/status", "/status/page.js", "/status/data", "/status/health", "/status/config"] {
             for method in ["GET", "HEAD"] {
                 assert_eq!(local(method, &format!("/secret/member/a1{path}?x")), Ok((0xa1, path.into())));
             }

@@ -35,6 +35,7 @@ macro_rules! test_against_each_server {
 
 mod bench;
 mod keys;
+mod lost_data;
 mod members;
 mod security;
 mod split;

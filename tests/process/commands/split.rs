@@ -11,7 +11,7 @@ use kontiki_tests::harness::server::Server;
 
 use super::{Outcome, Shell, Tools, without_fsync};
 
-fn at<'a>(tools: &'a Tools, endpoints: &[SocketAddr]) -> Shell<'a> {
+pub(super) fn at<'a>(tools: &'a Tools, endpoints: &[SocketAddr]) -> Shell<'a> {
     tools.with(format!(
         "--endpoints {}",
         endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")

@@ -94,3 +94,25 @@ fn expired_certificate_is_reported_until_it_is_replaced(binary: &Binary) -> Resu
     assert!(fixture.server.wait_for_line("a certificate has expired", HANG_TIMEOUT));
     Ok(())
 }
+
+tls_test!(failed_reload_is_reported_until_the_files_are_corrected: kontiki);
+
+fn failed_reload_is_reported_until_the_files_are_corrected(binary: &Binary) -> Result<()> {
+    let fixture = TlsServer::start_with_client_auth(binary)?;
+    let address = fixture.server.client();
+    for name in ["server.key", "ca.crt"] {
+        let file = fixture.path(name);
+        let original = fs::read(&file)?;
+        for (contents, is_failing) in [(&b"text"[..], true), (&original, false)] {
+            fs::write(&file, contents)?;
+            let series = format!("kontiki_tls_reload_failing{{kind=\"client\"}} {}", u8::from(is_failing));
+            let has_series = || http_get(address, "/metrics").is_ok_and(|text| text.contains(&series));
+            assert!(wait_until(HANG_TIMEOUT, has_series).is_some(), "the metrics lack {series}");
+            let status =
+                Command::new(&binary.path).args(["status", "--endpoints", &address.to_string()]).output()?;
+            let names_file = String::from_utf8_lossy(&status.stderr).contains(&file.display().to_string());
+            assert_eq!((status.status.success(), names_file), (!is_failing, is_failing), "{status:?}");
+        }
+    }
+    Ok(())
+}
