@@ -198,6 +198,94 @@ tests:
               summary: a has been repairing its data (store) for 15 minutes.
               runbook: docs/guides/disaster-recovery.md#repair-a-member
 
+  - name: members of different foundings are reported until they are united
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_network_peer_of_other_founding{job="kontiki", instance="a", Remote="c"}', values: 1x5 0x5}
+      - {series: 'kontiki_network_peer_of_other_founding{job="kontiki", instance="a", Remote="b"}', values: 0x10}
+    alert_rule_test:
+      - alertname: KontikiClusterSplit
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: The members of kontiki belong to different foundings. Either side may have the keys.
+              runbook: docs/guides/troubleshooting.md#the-members-belong-to-different-foundings
+      - {alertname: KontikiClusterSplit, eval_time: 8m}
+
+  - name: an empty founding is reported beside a survivor, until a restore has raised the revision
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kontiki", instance="a"}', values: 500x2 _x60 1x9 2000x5}
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="a"}', values: 1x2 _x60 1x15}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kontiki", instance="b"}', values: 500x80}
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="b"}', values: 1x2 0x77}
+    alert_rule_test:
+      - alertname: KontikiRevisionFallen
+        eval_time: 67m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: kontiki serves a lower revision than before, so it has been emptied or set back.
+              runbook: docs/guides/troubleshooting.md#the-revision-has-fallen
+      - {alertname: KontikiRevisionFallen, eval_time: 30m}
+      - {alertname: KontikiRevisionFallen, eval_time: 75m}
+
+  - name: neither the repair of one member nor a restart of all is a fallen revision
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kontiki", instance="a"}', values: 500+10x9 400x4 590x5}
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="a"}', values: 1x9 0x4 1x5}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kontiki", instance="b"}', values: 500 1x19}
+      - {series: 'etcd_server_has_leader{job="kontiki", instance="b"}', values: 1x9 0x4 1x5}
+    alert_rule_test:
+      - {alertname: KontikiRevisionFallen, eval_time: 8m}
+      - {alertname: KontikiRevisionFallen, eval_time: 14m}
+      - {alertname: KontikiRevisionFallen, eval_time: 19m}
+
+  - name: lost data is a warning on a minority of the voters, and critical on a majority
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_repair_in_progress{job="kontiki", instance="a", kind="wal"}', values: 1x10}
+      - {series: 'kontiki_repair_in_progress{job="kontiki", instance="b", kind="store"}', values: 0x4 1x5}
+      - {series: 'kontiki_repair_in_progress{job="kontiki", instance="c", kind="store"}', values: 0x10}
+      - {series: 'etcd_server_is_learner{job="kontiki", instance="a"}', values: 0x10}
+      - {series: 'etcd_server_is_learner{job="kontiki", instance="b"}', values: 0x10}
+      - {series: 'etcd_server_is_learner{job="kontiki", instance="c"}', values: 0x10}
+      - {series: 'etcd_server_is_learner{job="kontiki", instance="d"}', values: 1x10}
+      - {series: 'etcd_server_is_learner{job="kontiki", instance="e"}', values: 1x10}
+    alert_rule_test:
+      - alertname: KontikiMemberLostData
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, kind: wal, severity: warning}
+            exp_annotations:
+              summary: a has lost data (wal), and waits for a repair.
+              runbook: docs/guides/troubleshooting.md#a-member-has-lost-its-data
+      - {alertname: KontikiNoIntactMajority, eval_time: 4m}
+      - alertname: KontikiNoIntactMajority
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: Half or more of the running voters of kontiki wait for a repair, which may never come.
+              runbook: docs/guides/troubleshooting.md#a-member-has-lost-its-data
+
+  - name: a failed reload of the TLS files is reported until they are corrected
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_tls_reload_failing{job="kontiki", instance="a", kind="peer"}', values: 1x5 0x5}
+      - {series: 'kontiki_tls_reload_failing{job="kontiki", instance="a", kind="client"}', values: 1 0x9}
+    alert_rule_test:
+      - alertname: KontikiTlsReloadFailing
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, kind: peer, severity: warning}
+            exp_annotations:
+              summary: a cannot reload its peer TLS files. Fix them before it restarts.
+              runbook: docs/guides/security.md#renew-certificates
+      - {alertname: KontikiTlsReloadFailing, eval_time: 8m}
+
   - name: a scrub that has never completed is reported
     interval: 1m
     input_series:

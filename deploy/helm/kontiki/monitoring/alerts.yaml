@@ -38,6 +38,27 @@ groups:
           summary: "Other members cannot reach member {{ $labels.To }}."
           runbook: docs/guides/troubleshooting.md#lost-tcp-streaming-connection-with-remote-peer
 
+      # Members that have started empty elect a leader, which ends KontikiNoLeader on their side.
+      - alert: KontikiClusterSplit
+        expr: max by (job) (kontiki_network_peer_of_other_founding{job="kontiki"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The members of {{ $labels.job }} belong to different foundings. Either side may have the keys."
+          runbook: docs/guides/troubleshooting.md#the-members-belong-to-different-foundings
+
+      # Only members that have a leader count, because one that has not caught up may be at any revision.
+      - alert: KontikiRevisionFallen
+        expr: >-
+          max by (job) (etcd_debugging_mvcc_current_revision{job="kontiki"}
+          and on (job, instance) etcd_server_has_leader{job="kontiki"} == 1)
+          < max by (job) (max_over_time(etcd_debugging_mvcc_current_revision{job="kontiki"}[1d]))
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} serves a lower revision than before, so it has been emptied or set back."
+          runbook: docs/guides/troubleshooting.md#the-revision-has-fallen
+
       - alert: KontikiFrequentLeaderChanges
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job="kontiki"}[15m])) > 5
         for: 5m
@@ -92,6 +113,14 @@ groups:
           summary: "A certificate in {{ $labels.file }} on {{ $labels.instance }} expires soon or has expired."
           runbook: docs/guides/security.md#renew-certificates
 
+      - alert: KontikiTlsReloadFailing
+        expr: kontiki_tls_reload_failing{job="kontiki"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reload its {{ $labels.kind }} TLS files. Fix them before it restarts."
+          runbook: docs/guides/security.md#renew-certificates
+
       - alert: KontikiAuditLinesDropped
         expr: increase(kontiki_audit_dropped_lines_total{job="kontiki"}[15m]) > 0
         labels: {severity: warning}
@@ -110,6 +139,26 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has repaired damaged or lost data ({{ $labels.kind }}). Check its disk."
           runbook: docs/guides/disaster-recovery.md#repair-a-member
+
+      - alert: KontikiMemberLostData
+        expr: kontiki_repair_in_progress{job="kontiki"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has lost data ({{ $labels.kind }}), and waits for a repair."
+          runbook: docs/guides/troubleshooting.md#a-member-has-lost-its-data
+
+      # At least half of the voters that can be scraped are being repaired, so the others are no majority.
+      - alert: KontikiNoIntactMajority
+        expr: >-
+          2 * count by (job) (etcd_server_is_learner{job="kontiki"} == 0
+          and on (job, instance) kontiki_repair_in_progress{job="kontiki"} == 1)
+          >= count by (job) (etcd_server_is_learner{job="kontiki"} == 0)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Half or more of the running voters of {{ $labels.job }} wait for a repair, which may never come."
+          runbook: docs/guides/troubleshooting.md#a-member-has-lost-its-data
 
       - alert: KontikiRepairStuck
         expr: kontiki_repair_in_progress{job="kontiki"} == 1
