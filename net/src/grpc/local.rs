@@ -118,6 +118,8 @@ struct Shared {
     status: Option<Status>,
     /// The task that waits for the next response.
     reader: Option<Waker>,
+    /// Whether the caller has called [`LocalCall::poll_unary`].
+    is_unary: bool,
     is_dropped: bool,
     /// The memory that the caller holds, in bytes.
     caller_bytes: usize,
@@ -222,6 +224,7 @@ impl LocalCall {
     ///
     /// Returns the status of a failed call, or `Internal` if the call succeeds without a response message.
     pub fn poll_unary(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<u8>, Status>> {
+        self.shared.borrow_mut().is_unary = true;
         let response = ready!(self.poll_message(context));
         Poll::Ready(
             response.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call ended without a response"))),
@@ -343,8 +346,13 @@ impl Drop for LocalCall {
 pub enum LargeResponse {
     /// The message waits for this many bytes of memory.
     Delayed(usize),
-    /// The message is being assembled or converted. The caller has yet to take this many bytes of it.
-    Building(usize),
+    /// The message is being assembled or converted.
+    Building {
+        /// The number of its bytes that the caller has yet to take.
+        len: usize,
+        /// Whether it belongs to a stream, whose client can hold up this stage by not reading.
+        is_streamed: bool,
+    },
     /// The message stays in memory until the client has read it.
     Sending,
 }
@@ -455,20 +463,17 @@ impl LocalServer {
     pub fn large_response(&self) -> Option<LargeResponse> {
         let shared = self.shared.borrow();
         let is_converted = shared.caller_bytes > UNREAD_BYTES_MAX && self.sent_bytes > 0;
+        let building = |len| LargeResponse::Building { len, is_streamed: !shared.is_unary };
         if !self.delays_large_responses {
             None
         } else if shared.stored.len() > UNREAD_BYTES_MAX {
             Some(LargeResponse::Sending)
         } else if self.call.message_left > 0 && !self.is_delayed {
-            Some(LargeResponse::Building(self.partial.len() + self.call.message_left as usize))
+            Some(building(self.partial.len() + self.call.message_left as usize))
         } else if is_converted || shared.responses.bytes > UNREAD_BYTES_MAX {
             // The caller of a stream converts a message only when its client has taken the previous one.
             let is_only_message = !self.is_live() && self.message_count == 1;
-            Some(if is_only_message {
-                LargeResponse::Building(shared.responses.bytes)
-            } else {
-                LargeResponse::Sending
-            })
+            Some(if is_only_message { building(shared.responses.bytes) } else { LargeResponse::Sending })
         } else {
             self.is_delayed.then_some(LargeResponse::Delayed(self.call.message_left as usize))
         }

@@ -1,8 +1,11 @@
 //! Decides when the JSON gateway may build a large response, which it holds in full.
 //!
 //! A response is built at once if it fits into the free memory several times. Otherwise it waits for the responses
-//! that will soon free theirs: any that has just begun to be built, and those of its own client while the client reads all of
-//! them. It waits for nothing else, so a client that does not read cannot hold it up. The memory limit deals with that client.
+//! that will soon free theirs: any that is being built, and those of its own client while the client reads all of them.
+//! It waits for nothing else, so a client that does not read cannot hold it up. The memory limit deals with that client.
+//!
+//! Only the server decides how long it takes to build a unary response, which can be many seconds if it is short of CPU
+//! time. A streamed response also depends on its client, so others wait for it only briefly.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -25,7 +28,8 @@ const FIT_FACTOR: usize = 2 * CONVERSION_FACTOR;
 struct Building {
     /// The length of the message in bytes.
     len: usize,
-    since: Instant,
+    /// The time from which other responses no longer wait for this one, if it is streamed.
+    silent_at: Option<Instant>,
 }
 
 /// The large responses of one thread. Each is identified by its local call.
@@ -51,14 +55,15 @@ impl LargeResponses {
         active_at: Instant,
     ) {
         let key = conn.0.to_u64();
-        let earlier = self.building.remove(&key).unwrap_or(Building { len: 0, since: now });
+        let earlier = self.building.remove(&key).unwrap_or(Building { len: 0, silent_at: None });
         self.building_bytes -= earlier.len;
         self.sending.remove(&(client, key));
         match stage {
-            Some(LargeResponse::Building(len)) => {
+            Some(LargeResponse::Building { len, is_streamed }) => {
                 // A message that the caller has taken may still wait for a thread to convert it.
                 let len = len.max(earlier.len);
-                self.building.insert(key, Building { len, ..earlier });
+                let silent_at = is_streamed.then(|| earlier.silent_at.unwrap_or(now + SILENCE_TIME));
+                self.building.insert(key, Building { len, silent_at });
                 self.building_bytes += len;
             }
             Some(LargeResponse::Sending) => _ = self.sending.insert((client, key), active_at),
@@ -108,9 +113,9 @@ impl LargeResponses {
         if !self.has_waiting() {
             return Wakeup::Never;
         }
-        let started_at = self.building.values().map(|building| &building.since);
-        let silent_at = started_at.chain(self.sending.values()).map(|at| *at + SILENCE_TIME);
-        silent_at.filter(|at| *at > now).min().map_or(Wakeup::Never, Wakeup::At)
+        let building = self.building.values().filter_map(|building| building.silent_at);
+        let sending = self.sending.values().map(|active_at| *active_at + SILENCE_TIME);
+        building.chain(sending).filter(|at| *at > now).min().map_or(Wakeup::Never, Wakeup::At)
     }
 
     /// Returns whether there is room for a response of `len` bytes, if every thread builds as much as this one.
@@ -121,7 +126,7 @@ impl LargeResponses {
     /// Returns whether there is a response for which those of `client` should wait.
     fn expects_memory(&self, now: Instant, client: ClientId) -> bool {
         let own = self.sending.range((client, 0)..=(client, u64::MAX));
-        self.building.values().any(|building| now < building.since + SILENCE_TIME)
+        self.building.values().any(|building| building.silent_at.is_none_or(|at| now < at))
             || own.map(|(_, active_at)| *active_at).min().is_some_and(|at| now < at + SILENCE_TIME)
     }
 }
@@ -142,6 +147,10 @@ mod tests {
         FreeMemory { bytes, threads: 1 }
     }
 
+    fn unary(len: usize) -> Option<LargeResponse> {
+        Some(LargeResponse::Building { len, is_streamed: false })
+    }
+
     #[test]
     fn response_waits_for_any_that_is_built_and_for_those_that_its_client_reads() {
         let (mut responses, now) = (LargeResponses::default(), Instant::now());
@@ -150,8 +159,8 @@ mod tests {
             responses.start(now, READER, first, 100, free(0)),
             "one response is built without free memory"
         );
-        responses.record(now, READER, first, Some(LargeResponse::Building(100)), now);
-        responses.record(now, READER, first, Some(LargeResponse::Building(0)), now);
+        responses.record(now, READER, first, unary(100), now);
+        responses.record(now, READER, first, unary(0), now);
         assert!(!responses.start(now, READER, second, 100, free(899)));
         assert!(!responses.start(now, OTHER, third, 100, free(899)));
         assert!(responses.start(now, READER, small, 99, free(899)));
@@ -168,10 +177,22 @@ mod tests {
     }
 
     #[test]
-    fn response_that_is_never_finished_holds_up_others_only_briefly() {
+    fn response_waits_for_a_unary_one_however_long_that_takes_to_build() {
         let (mut responses, start) = (LargeResponses::default(), Instant::now());
+        responses.record(start, READER, conn(1), unary(100), start);
+        assert!(!responses.start(start, OTHER, conn(2), 100, free(0)));
+        let later = start + 10 * SILENCE_TIME;
+        assert_eq!(responses.pop(later, free(0)), None);
+        responses.record(later, READER, conn(1), Some(LargeResponse::Sending), later);
+        assert_eq!(responses.pop(later, free(0)), Some(conn(2)));
+    }
+
+    #[test]
+    fn streamed_response_that_is_never_finished_holds_up_others_only_briefly() {
+        let (mut responses, start) = (LargeResponses::default(), Instant::now());
+        let stage = Some(LargeResponse::Building { len: 100, is_streamed: true });
         for now in [start, start + SILENCE_TIME / 2] {
-            responses.record(now, READER, conn(1), Some(LargeResponse::Building(100)), now);
+            responses.record(now, READER, conn(1), stage, now);
         }
         assert!(!responses.start(start, OTHER, conn(2), 100, free(0)));
         assert_eq!(responses.next_wakeup(start), Wakeup::At(start + SILENCE_TIME));
