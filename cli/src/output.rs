@@ -105,6 +105,12 @@ impl Progress {
         }
     }
 
+    /// Replaces the label.
+    pub(crate) fn set_label(&mut self, label: String) {
+        self.bar.set_message(label.clone());
+        self.label = label;
+    }
+
     /// Hides the bar while `print` writes to the terminal.
     pub(crate) fn suspend(&self, print: impl FnOnce()) {
         self.bar.suspend(print);

@@ -1,7 +1,8 @@
 //! Verifies the hash of a snapshot file on another thread while the file is being restored.
 //!
 //! Hashing can take as long as all the rest of a restore. The restore treats the file as untrusted input in any case,
-//! and no server starts on its directory until the last step, so only that step has to wait for the hash.
+//! and no server starts on its directory until the last step, so only that step has to wait for the hash. The
+//! earlier ones stop as soon as it has turned out to be wrong.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -38,6 +39,12 @@ impl HashCheck {
         let thread =
             thread::Builder::new().name("hash".into()).spawn(move || read::check_hash(&read_at, len));
         Ok(HashCheck { running: Some((thread.map_err(cannot_start)?, offsets)), verdict: Ok(()) })
+    }
+
+    /// Returns whether the hash is already known to be wrong. It does not wait.
+    pub(super) fn has_failed(&mut self) -> bool {
+        let is_known = self.running.as_ref().is_none_or(|(thread, _)| thread.is_finished());
+        is_known && self.wait(|_| {}).is_err()
     }
 
     /// Waits for the result, and passes the number of bytes hashed so far to `on_progress` in the meantime. Later calls

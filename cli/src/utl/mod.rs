@@ -7,6 +7,7 @@ mod import;
 pub(crate) mod member;
 pub(crate) mod restore;
 mod rollback;
+mod snapshot_file;
 mod status;
 pub(crate) mod summary;
 mod verify;

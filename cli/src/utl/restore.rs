@@ -3,10 +3,8 @@
 //! The flags are those of `etcdutl`. The ones that describe the new member are also server flags, so they
 //! are passed to the server's parser and get the same defaults and checks as on a first start.
 
-use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, value_parser};
@@ -22,8 +20,8 @@ use storage::disk::file::FileDisk;
 use storage::disk::write_behind::WriteBehindDisk;
 use storage::wal;
 
-use super::hash_check::HashCheck;
-use crate::output::{Progress, note};
+use super::snapshot_file::SnapshotFile;
+use crate::output::note;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -156,12 +154,10 @@ impl NewMember {
         name: &Path,
         skip_hash_check: bool,
     ) -> Result<String, RestoreError> {
-        let len = file.metadata().map_err(|error| RestoreError::ReadFile(name.to_owned(), error))?.len();
-        let mut hash = if skip_hash_check { HashCheck::SKIPPED } else { HashCheck::start(file, len)? };
-        let snapshot = SnapshotFile { file, len, pass: RefCell::new(None) };
-        let report = self.create(&snapshot, name, &mut hash);
+        let snapshot = open_snapshot(file, name, skip_hash_check)?;
+        let report = self.create(&snapshot, name);
         // A wrong hash explains any other failure, so it is the error to report.
-        snapshot.wait_for(&mut hash)?;
+        snapshot.wait_for_hash()?;
         report
     }
 
@@ -174,31 +170,24 @@ impl NewMember {
         name: &Path,
         make_room: impl FnOnce() -> Result<(), E>,
     ) -> Result<String, E> {
-        let len = file.metadata().map_err(|error| RestoreError::ReadFile(name.to_owned(), error))?.len();
-        let snapshot = SnapshotFile { file, len, pass: RefCell::new(None) };
-        let mut hash = HashCheck::start(file, len).map_err(RestoreError::from)?;
-        snapshot.wait_for(&mut hash).map_err(RestoreError::from)?;
+        let snapshot = open_snapshot(file, name, false)?;
+        snapshot.wait_for_hash().map_err(RestoreError::from)?;
         let read_at = |buffer: &mut [u8], offset: u64| snapshot.read_at(buffer, offset);
-        let database = Database::open(&read_at, len, true).map_err(RestoreError::from)?;
+        let database = Database::open(&read_at, snapshot.len, true).map_err(RestoreError::from)?;
         let plan = self.check_rows(&snapshot, &database)?;
         make_room()?;
-        let store_bytes = self.write(&snapshot, &plan, &mut hash)?;
+        let store_bytes = self.write(&snapshot, &plan)?;
         Ok(self.report(name, &database, &plan, store_bytes))
     }
 
     /// Does the work of [`NewMember::restore`].
-    fn create(
-        self,
-        snapshot: &SnapshotFile<'_>,
-        name: &Path,
-        hash: &mut HashCheck,
-    ) -> Result<String, RestoreError> {
+    fn create(self, snapshot: &SnapshotFile<'_>, name: &Path) -> Result<String, RestoreError> {
         let read_at = |buffer: &mut [u8], offset: u64| snapshot.read_at(buffer, offset);
         let database = Database::open(&read_at, snapshot.len, true)?;
         let plan = self.check_rows(snapshot, &database)?;
         // Reading the snapshot may have taken long enough for a server to start there.
         check_destination_is_unused(&self.config)?;
-        let store_bytes = remove_on_failure(&self.config, || self.write(snapshot, &plan, hash))?;
+        let store_bytes = remove_on_failure(&self.config, || self.write(snapshot, &plan))?;
         Ok(self.report(name, &database, &plan, store_bytes))
     }
 
@@ -212,13 +201,8 @@ impl NewMember {
     }
 
     /// Writes the member's directories, and returns the size of its store in bytes. The directories become usable only
-    /// after `hash` has succeeded.
-    fn write(
-        &self,
-        snapshot: &SnapshotFile<'_>,
-        plan: &RestorePlan<'_>,
-        hash: &mut HashCheck,
-    ) -> Result<u64, RestoreError> {
+    /// after the hash has been verified.
+    fn write(&self, snapshot: &SnapshotFile<'_>, plan: &RestorePlan<'_>) -> Result<u64, RestoreError> {
         let NewMember { config, identity, .. } = self;
         let target = RestoreTarget {
             identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
@@ -230,7 +214,7 @@ impl NewMember {
         let nonce = u64::from_le_bytes(server::lifecycle::random());
         let (_, store_bytes) = snapshot
             .with_progress("Writing the store", || restore::restore(plan, &target, &mut disk, nonce))?;
-        snapshot.wait_for(hash)?;
+        snapshot.wait_for_hash()?;
         dir.end_restoring()?;
         Ok(store_bytes)
     }
@@ -262,35 +246,14 @@ impl NewMember {
     }
 }
 
-/// A snapshot file that shows how much of it has been read.
-struct SnapshotFile<'a> {
+/// Prepares to read `file`, which `name` describes.
+fn open_snapshot<'a>(
     file: &'a File,
-    len: u64,
-    /// The display of the current pass over the file, and the number of bytes that the pass has read.
-    pass: RefCell<Option<(Progress, u64)>>,
-}
-
-impl SnapshotFile<'_> {
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        if let Some((progress, read_bytes)) = &mut *self.pass.borrow_mut() {
-            *read_bytes += buffer.len() as u64;
-            progress.update(self.len.min(*read_bytes), self.len);
-        }
-        self.file.read_exact_at(buffer, offset)
-    }
-
-    /// Runs `pass`, and shows its reads as the progress of the step `label`.
-    fn with_progress<T>(&self, label: &str, pass: impl FnOnce() -> T) -> T {
-        self.pass.replace(Some((Progress::new(label), 0)));
-        let result = pass();
-        self.pass.replace(None);
-        result
-    }
-
-    fn wait_for(&self, hash: &mut HashCheck) -> Result<(), read::Error> {
-        let mut progress = Progress::new("Verifying the hash");
-        hash.wait(|hashed_bytes| progress.update(hashed_bytes, self.len))
-    }
+    name: &Path,
+    skip_hash_check: bool,
+) -> Result<SnapshotFile<'a>, RestoreError> {
+    let len = file.metadata().map_err(|error| RestoreError::ReadFile(name.to_owned(), error))?.len();
+    Ok(SnapshotFile::new(file, len, skip_hash_check)?)
 }
 
 /// Runs `create`, which writes to the unused directories of `config`, and removes what it wrote if it fails.

@@ -215,8 +215,8 @@ impl Progress<'_> {
 
     fn report(&self) {
         let (message, total_bytes) = self.pass.get();
-        let read_bytes = self.read_bytes.get().min(total_bytes);
-        self.log.info(message, &[("read-bytes", &read_bytes), ("total-bytes", &total_bytes)]);
+        // The check of a store with millions of keys reads the database several times, and so exceeds the total.
+        self.log.info(message, &[("read-bytes", &self.read_bytes.get()), ("total-bytes", &total_bytes)]);
         self.logged_at.set(Instant::now());
     }
 }
