@@ -21,6 +21,7 @@ mod dry_run;
 mod error;
 mod greeting;
 mod host_limits;
+mod install_progress;
 mod io_backend;
 mod listeners;
 mod migrate_check;

@@ -18,6 +18,7 @@ use storage::disk::DiskError;
 use storage::pager::mapping;
 
 use super::error::RunError;
+use super::install_progress::{InstallProgressDisk, PROGRESS_INTERVAL};
 use super::reexec::was_reexeced;
 use crate::damage;
 use crate::datadir::DataDir;
@@ -117,7 +118,17 @@ impl ReplicaOpener<'_> {
     }
 
     fn open_replica(&self) -> Result<OpenedReplica, AttemptError> {
-        let mut disk = self.blocking_io.disk();
+        let mut files = self.blocking_io.disk();
+        let mut disk = InstallProgressDisk::new(&mut *files, PROGRESS_INTERVAL, |bytes| {
+            self.log.info(
+                "still installing the Raft snapshot",
+                &[
+                    ("read-bytes", &bytes.read),
+                    ("total-bytes", &bytes.total),
+                    ("written-bytes", &bytes.written),
+                ],
+            );
+        });
         let open_index = || File::open(self.dir.index_file());
         let mapping = self.use_mmap.then_some(&open_index as &dyn Fn() -> io::Result<File>);
         let nonce = u64::from_le_bytes(random());
@@ -125,7 +136,7 @@ impl ReplicaOpener<'_> {
         if !self.use_mmap {
             settings.history.mapped_bytes = 0;
         }
-        open::open_or_repair(settings, &mut *disk, mapping, nonce, Instant::now()).map_err(|error| {
+        open::open_or_repair(settings, &mut disk, mapping, nonce, Instant::now()).map_err(|error| {
             if error.is_full() {
                 AttemptError::DiskFull(error)
             } else if error == open::Error::Refounded {

@@ -38,9 +38,6 @@ use crate::threads::ReplicaThread;
 /// Delay between two checks of whether the old replica has become quiet.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Time between two log messages that say that the installation is still running.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-
 /// The settings with which the replica was opened at startup. The configuration is not read again.
 pub(super) struct Reopener {
     pub settings: replica::Config,
@@ -120,16 +117,11 @@ impl Reopener {
             let (this, opening) = (Arc::clone(self), Arc::clone(&opening));
             runtime.spawn_blocking(move || this.open(&opening)).await
         });
-        let mut logged_at = started_at;
         let replica = loop {
             if let Some(replica) = runtime.timeout(self.settings.heartbeat, opened.as_mut()).await {
                 break replica;
             }
             thread.tick_closed(opening.progress(thread, started_at));
-            if logged_at.elapsed() >= PROGRESS_INTERVAL {
-                logged_at = Instant::now();
-                self.log.info("still installing the Raft snapshot", &[("waited", &started_at.elapsed())]);
-            }
         };
         let old = thread.replace_replica(*replica);
         runtime.spawn_blocking(move || drop(old)).await;
