@@ -52,6 +52,8 @@ pub(super) struct Plan {
     pub sha256: String,
     /// The revision of the snapshot's last row, from which a restore counts its bump.
     pub last_row_revision: i64,
+    /// The highest revision of any source. A member above it has writes that the plan has not considered.
+    pub known_revision: i64,
     /// The revision at which the new cluster starts.
     pub revision: i64,
     /// The `--initial-cluster-token` of the new cluster.

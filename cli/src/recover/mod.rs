@@ -97,7 +97,7 @@ pub(crate) enum Command {
     /// Replace the data of the stopped member on this host with that of a plan.
     ///
     /// The command verifies the plan's snapshot first. It refuses a member that is running, or that
-    /// has reached the plan's revision. It moves the old data to member/before-restore.N in the data
+    /// is ahead of the plan's sources. It moves the old data to member/before-restore.N in the data
     /// directory, and gives the new files the owner of the directory. If the command is interrupted,
     /// run it again.
     #[command(verbatim_doc_comment, after_help = RESTORE_EXAMPLES)]

@@ -90,6 +90,7 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
         source: choice.source.name.clone(),
         sha256: choice.source.contents.sha256.clone(),
         last_row_revision: choice.source.contents.last_row_revision,
+        known_revision: findings.highest_revision(),
         revision: safe_revision(findings.highest_revision()),
         token: format!("restore-{:016x}", u64::from_le_bytes(server::lifecycle::random())),
         members: membership.members.clone(),
@@ -102,6 +103,9 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
         show(&report::paragraph("This loses:", &plan.losses))?;
     }
     show(&report::new_cluster(&membership, plan.revision))?;
+    if !findings.sources.iter().any(|source| source.is_member() && !source.contents.is_empty()) {
+        show(report::UNKNOWN_REVISION)?;
+    }
 
     let first_member = NewMember::from_flags(&plan.flags_of(&plan.members[0]), 0);
     let cluster_id = first_member.map_err(RecoverError::InvalidMembers)?.cluster_id();

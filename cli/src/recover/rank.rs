@@ -75,6 +75,12 @@ pub(crate) enum RankError {
     NoSuchFounding(String, Vec<String>),
     #[error("{0} is not a source that could be used. Give --source a name from the column SOURCE")]
     NoSuchSource(String),
+    #[error(
+        "{damaged} has the later log but is damaged, and {intact} is intact at the same revision. Add --source {intact}, \
+         unless {intact} was cut off from the other members while clients wrote to it. In that case, add --source \
+         {damaged}"
+    )]
+    Undecided { damaged: String, intact: String },
 }
 
 fn flags(foundings: &[String]) -> String {
@@ -135,6 +141,13 @@ pub(super) fn choose<'a>(foundings: &'a [Founding<'a>], limits: Limits<'_>) -> R
     }
     let founding = possible[0];
     let (source, rejected) = newest(founding.sources.iter().copied().filter(is_allowed).collect());
+    // The later log may have only an election, or else other writes at the same revisions. The sources do not show which.
+    let is_intact_equal =
+        |other: &&Source| other.contents.is_intact() && other.contents.revision == source.contents.revision;
+    let intact_equal = rejected.iter().map(|(other, _)| *other).find(is_intact_equal);
+    if let Some(intact) = intact_equal.filter(|_| !source.contents.is_intact()) {
+        return Err(RankError::Undecided { damaged: source.name.clone(), intact: intact.name.clone() });
+    }
     Ok(Choice { source, founding, rejected })
 }
 
@@ -210,7 +223,11 @@ impl Rule {
                     && has_lost_less
                     && !theirs.may_have_other_writes
             }
-            Rule::OlderLog => are_members && has_later_entry,
+            Rule::OlderLog => {
+                // A damaged store that ends before a committed revision has lost what its log promises.
+                let has_committed_writes = theirs.is_intact() || theirs.revision >= ours.confirmed_revision;
+                are_members && has_later_entry && has_committed_writes
+            }
             Rule::DamagedCopy => are_members && has_same_entry && is_more_intact,
             Rule::Unconfirmed => {
                 let is_in_own_log = entries.is_some() && !has_later_entry;

@@ -8,6 +8,16 @@ use super::rank::{self, Choice, Founding, Limits, Rule, founding_name};
 use super::source::{Contents, Kind, Source, Unreadable};
 use crate::output::{counted, printable, table};
 
+/// The advice for a chosen source that has lost keys, which damage to other sources is unlikely to have hit too.
+const GET_LOST_KEYS_BACK: &str = "Another source may have the keys that it has lost. After the restore, and before you \
+                                  start the clients, get each back with:\n  \
+                                  kontiki undo --exact-key KEY --from OTHER.db --allow-other-cluster";
+
+/// The warning for a plan whose sources are only copies.
+pub(super) const UNKNOWN_REVISION: &str = "No member shows which revision its clients have seen. If the cluster was \
+                                           restored after these sources were saved, its revision may go back, so \
+                                           restart all its clients.";
+
 /// Returns a table of all sources.
 pub(super) fn sources(findings: &Findings) -> String {
     let mut rows = Vec::new();
@@ -96,9 +106,12 @@ pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>) -> String 
     if !contents.is_intact() && !intact.is_empty() {
         let other = rank::newest(intact).0;
         lines.push(format!(
-            "It is damaged. To restore the intact revision {} instead, add --source {}.",
+            "{name} is damaged. To restore the intact revision {} instead, add --source {}.",
             other.contents.revision, other.name
         ));
+    }
+    if contents.damaged_keys > 0 && !choice.rejected.is_empty() {
+        lines.push(GET_LOST_KEYS_BACK.into());
     }
     let keys = counted(contents.keys, "key");
     paragraph(&format!("Recommended source: {name}, with {keys} at revision {}.", contents.revision), &lines)

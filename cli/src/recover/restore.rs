@@ -61,7 +61,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
         }
         // A part of the files cannot be examined, and the run that began to move them has examined them all.
         if !set_aside::is_interrupted(&config.data_dir, config.wal_dir.as_deref()) {
-            check_revision(&mut old.member, &config.data_dir, plan.revision)?;
+            check_revision(&mut old.member, &config.data_dir, &plan)?;
         }
     }
     let mut has_begun = false;
@@ -104,13 +104,13 @@ fn new_member(plan: &Plan, plan_path: &Path, config: &Config) -> Result<NewMembe
     Ok(NewMember::from_flags(&flags, bump)?)
 }
 
-/// Checks that the clients of `old`, whose data directory is `data_dir`, cannot have seen the revision `start`.
-fn check_revision(old: &mut StoppedMember, data_dir: &Path, start: i64) -> Result<(), RecoverError> {
+/// Checks that `old`, whose data directory is `data_dir`, has no later revision than the sources of `plan`.
+fn check_revision(old: &mut StoppedMember, data_dir: &Path, plan: &Plan) -> Result<(), RecoverError> {
     match export::preview(old) {
-        Ok(summary) if summary.revision.0 >= start => Err(RecoverError::RevisionReached {
+        Ok(summary) if summary.revision.0 > plan.known_revision => Err(RecoverError::UnseenWrites {
             data_dir: data_dir.to_owned(),
             reached: summary.revision.0,
-            start,
+            known: plan.known_revision,
         }),
         Ok(_) | Err(ExportToolError::NothingLeft(_)) => Ok(()),
         Err(error) => Err(RecoverError::UnknownRevision(data_dir.to_owned(), error)),

@@ -190,7 +190,8 @@ pub(super) fn modified_ms(path: &Path) -> Option<i64> {
     since_epoch.as_millis().try_into().ok()
 }
 
-fn read_error(error: io::Error) -> Error {
+/// Describes a failed read of a snapshot file.
+pub(super) fn read_error(error: io::Error) -> Error {
     Error::Disk(DiskError::new("read the snapshot", &error))
 }
 

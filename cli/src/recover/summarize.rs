@@ -4,10 +4,15 @@
 //! the operator runs the same commands on every host, whichever member is the newest.
 
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use engine::offline::peers::read_peer_urls;
+use engine::request::AlarmKind;
+use engine::snapshot::bbolt::read::{self, Database};
+use engine::snapshot::bbolt::restore::read_alarms;
+use engine::types::MemberId;
 use storage::disk::{Disk, FileName};
 
 use super::error::RecoverError;
@@ -15,7 +20,7 @@ use super::files::{Data, JsonFile, Summary, create_directory};
 use super::old_data::{self, OldData, OldMember};
 use super::set_aside;
 use super::settings::{SettingsArgs, local_member};
-use super::source::{Contents, Member, modified_ms};
+use super::source::{Contents, Member, modified_ms, read_error};
 use crate::new_file::NewFile;
 use crate::output::note;
 use crate::utl::export::{self, ExportToolError};
@@ -93,6 +98,10 @@ fn export_data(old: &mut OldMember, path: &Path, overwrite: bool) -> Result<Data
     let mut contents =
         Contents::read(&file, &summary).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))?;
     contents.losses.extend(old.missing_wal.clone());
+    let id = old.member.dir.identity().member_id;
+    if is_named_as_corrupt(&file, id).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))? {
+        contents.losses.push("A CORRUPT alarm says that the data of this member may be wrong.".into());
+    }
     if let Some(loss) = &exported.salvaged {
         contents.damaged_keys =
             (loss.lost_keys.len() + loss.unconfirmed_keys.len()) as u64 + loss.unnamed_keys;
@@ -106,6 +115,15 @@ fn export_data(old: &mut OldMember, path: &Path, overwrite: bool) -> Result<Data
     contents.first_seen_ms = founding_time_ms(&mut old.member);
     add_members_outside_the_checkpoint(&mut old.member, &mut contents.members);
     Ok(Data::Exported(contents))
+}
+
+/// Returns whether the export in `file` has a CORRUPT alarm for `member`, or for member 0, which means that no majority
+/// has agreed on the data.
+fn is_named_as_corrupt(file: &File, member: MemberId) -> Result<bool, read::Error> {
+    let len = file.metadata().map_err(read_error)?.len();
+    let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
+    let alarms = read_alarms(&Database::open(&read_at, len, true)?, &mut Vec::new())?;
+    Ok([member, MemberId(0)].iter().any(|&id| alarms.contains(&(id, AlarmKind::Corrupt))))
 }
 
 /// Returns when the member learnt of its founding, which is when it created the file that records it.

@@ -219,11 +219,6 @@ fn newest_source_of_a_founding_wins_in_any_order() {
             &[LostKeys],
         ),
         (
-            "a member that was cut off may have other writes at the same revision",
-            vec![member("m2", 3, 46, 40).damaged(1), member("m1", 2, 45, 40).confirmed(11)],
-            &[OlderLog],
-        ),
-        (
             "equal revisions: more keys",
             vec![member("m1", 2, 45, 40).damaged(1), without_wal("m2", 40).damaged(2).unlisted()],
             &[MoreDamaged],
@@ -390,7 +385,11 @@ fn every_loss_is_named() {
             ],
         ),
         (
-            vec![member("m1", 3, 30, 25).damaged(2), member("m2", 2, 60, 51), without_wal("m3", 9)],
+            vec![
+                member("m1", 3, 30, 25).damaged(2),
+                member("m2", 2, 60, 51).confirmed(20),
+                without_wal("m3", 9),
+            ],
             "",
             &[
                 "2 keys are lost.",
@@ -431,12 +430,28 @@ fn every_loss_is_named() {
 }
 
 #[test]
+fn later_log_alone_does_not_make_a_damaged_member_win() {
+    let killed_leader = || member("m1", 2, 30, 26).confirmed(25);
+    let without_store = member("m2", 3, 31, 2).damaged(0);
+    assert_eq!(choose(&[without_store, killed_leader(), file(4)], Limits::default()), Ok("m1".into()));
+
+    // A member that was cut off may have other writes at the same revision, so the intact one does not win either.
+    for (confirmed, lost_keys) in [(25, 0), (25, 25), (11, 1)] {
+        let sources = [killed_leader().confirmed(confirmed), member("m2", 3, 31, 26).damaged(lost_keys)];
+        let undecided = RankError::Undecided { damaged: "m2".into(), intact: "m1".into() };
+        assert_eq!(choose(&sources, Limits::default()), Err(undecided));
+        assert_eq!(choose(&sources, Limits { source: Some("m2"), ..Limits::default() }), Ok("m2".into()));
+    }
+}
+
+#[test]
 fn damaged_winner_is_shown_with_the_newest_intact_source() {
     let sources = [member("m1", 2, 30, 25).damaged(3), member("m2", 2, 20, 15), backup(20)];
     let foundings = rank::foundings(&sources);
     let text =
         report::recommendation(&rank::choose(&foundings, Limits::default()).unwrap(), Limits::default());
-    assert!(text.ends_with("To restore the intact revision 20 instead, add --source backup."), "{text}");
+    assert!(text.contains("To restore the intact revision 20 instead, add --source backup.\n"), "{text}");
+    assert!(text.ends_with("kontiki undo --exact-key KEY --from OTHER.db --allow-other-cluster"), "{text}");
 }
 
 const SUMMARY_OF_VERSION_1: &str = r#"{
@@ -452,7 +467,8 @@ const SUMMARY_OF_VERSION_1: &str = r#"{
 
 const PLAN_OF_VERSION_1: &str = r#"{
   "format": "Kontiki recovery plan", "version": 1,
-  "source": "m1", "sha256": "00", "last_row_revision": 5, "revision": 2000000000, "token": "restore-1",
+  "source": "m1", "sha256": "00", "last_row_revision": 5, "known_revision": 5, "revision": 2000000000,
+  "token": "restore-1",
   "members": [{"name": "m1", "peer_urls": ["http://a:1", "http://b:1"]}, {"name": "m2", "peer_urls": ["http://c:1"]}],
   "losses": []
 }"#;
