@@ -111,17 +111,17 @@ pub(crate) enum UndoError {
     )]
     Incomplete { written: u64, left_out: u64 },
     #[error("the result is incomplete.{omissions}")]
-    Omitted { written: u64, omissions: Omissions },
+    Omitted { omissions: Omissions },
 }
 
 impl UndoError {
-    /// Returns whether the result is partial, and not a failure. That is so if the command has changed some keys, may
-    /// have, or would without `--dry-run`, and also if the only keys that are missing are newer than the source.
+    /// Returns whether the result is partial, and not a failure. That is so if the command has changed some keys or may
+    /// have, and also if it has done all that its rules and its source allow.
     pub(super) fn is_partial(&self) -> bool {
         match self {
             UndoError::Stopped { written, unknown, .. } => written + unknown > 0,
             UndoError::Incomplete { written, .. } => *written > 0,
-            UndoError::Omitted { written, omissions } => *written > 0 || omissions.has_later_keys(),
+            UndoError::Omitted { .. } => true,
             _ => false,
         }
     }

@@ -83,9 +83,10 @@ impl Request<'_> {
         let steps = plan::writes(steps);
         self.check_writes(reading, &steps)?;
         if steps.is_empty() {
-            omissions.check(0)?;
+            omissions.check()?;
             return print("There is nothing to change. To get earlier values back, choose an earlier point.");
         }
+        omissions.warn_of_gap();
         self.write(client, reading, &steps, omissions)
     }
 
@@ -177,7 +178,7 @@ impl Request<'_> {
             }
             let growth = size(quotas.room.rest_bytes());
             print(format_args!("Without --dry-run, this would change {keys} and add about {growth}."))?;
-            return omissions.check(total);
+            return omissions.check();
         }
         if !self.options.yes {
             confirm(&format!("Change {keys} in cluster {:x}?", reading.cluster_id))?;

@@ -87,18 +87,17 @@ impl Omissions {
         omissions
     }
 
-    /// Returns whether keys that are newer than the wanted versions are missing, or may be.
-    pub(super) fn has_later_keys(&self) -> bool {
-        self.later > 0 || self.gap.is_some()
+    /// Warns of a gap before the operator confirms. A key that has been created with an older value exists, so a later
+    /// undo from a better source would keep it.
+    pub(super) fn warn_of_gap(&self) {
+        if let Some(gap) = self.gap {
+            note(format_args!("warning: {} If you have a newer source, use that first.", describe_gap(gap)));
+        }
     }
 
-    /// Fails unless nothing is omitted. `written` is the number of keys that the plan writes.
-    pub(super) fn check(self, written: u64) -> Result<(), UndoError> {
-        if self == Omissions::default() {
-            Ok(())
-        } else {
-            Err(UndoError::Omitted { written, omissions: self })
-        }
+    /// Fails unless nothing is omitted.
+    pub(super) fn check(self) -> Result<(), UndoError> {
+        if self == Omissions::default() { Ok(()) } else { Err(UndoError::Omitted { omissions: self }) }
     }
 }
 
@@ -174,6 +173,6 @@ pub(super) fn conclude(
     match end {
         Err(cause) => Err(UndoError::Stopped { cause: cause.into(), written, unknown, total }),
         Ok(()) if written < total => Err(UndoError::Incomplete { written, left_out: total - written }),
-        Ok(()) => omissions.check(written).and(printed),
+        Ok(()) => omissions.check().and(printed),
     }
 }

@@ -156,7 +156,7 @@ fn nothing_is_written_if_a_compaction_removes_the_history(tools: &Tools, binary:
     proxy.kontiki("undo --prefix k --yes")?.fails_with("compacted while it was being read");
     shell
         .kontiki("undo --prefix k --yes")?
-        .fails_with("removed the value of 2 keys")
+        .exits_partially_with("removed the value of 2 keys")
         .mentions("  ka\n  kb\n");
     assert_eq!(shell.revision()?, 4);
     Ok(())
@@ -235,7 +235,7 @@ fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
         shell.kontiki(&format!("{restore} {typo} --yes"))?.fails_with(&format!("matches {typo}."));
     }
     shell.kontiki(&format!("{restore} --prefix typo --delete-new-keys --yes"))?.fails_with("--prefix typo");
-    shell.kontiki(&format!("{command} --exact-key klock --yes"))?.fails_with("skips 1 key");
+    shell.kontiki(&format!("{command} --exact-key klock --yes"))?.exits_partially_with("skips 1 key");
     shell.kontiki(&format!("{command} --exact-key ke --only-missing"))?.succeeds();
     shell
         .kontiki(&format!("{restore} --dry-run --yes"))?
