@@ -50,8 +50,9 @@ impl fmt::Display for Advice {
             ),
             Advice::RaiseRevision => write!(
                 f,
-                "If the cluster was emptied or set back on purpose, restart all its clients. If\n\
-                 not, {RESTORE}"
+                "If the cluster was emptied or set back on purpose, restart all its clients, and\n\
+                 remove a backup's old chain with `kontiki backup remove` when you can.\n\
+                 If not, {RESTORE}"
             ),
         }
     }

@@ -230,8 +230,8 @@ impl Survey {
     /// Returns the number of committed Raft entries that the member of `report` has yet to apply. The members
     /// respond at slightly different times, so a small number means nothing on a busy cluster.
     pub(super) fn lag(&self, report: &MemberReport) -> Option<u64> {
-        // The indexes of unrelated logs cannot be compared.
-        if self.is_split() {
+        // The indexes of unrelated logs cannot be compared, and without a leader, the newest log may not be among them.
+        if self.is_split() || !self.members.iter().any(MemberReport::has_leader) {
             return None;
         }
         let statuses = self.members.iter().filter_map(|report| report.status.as_ref().ok());
@@ -320,6 +320,12 @@ impl Survey {
                     ));
                 }
                 Err(_) if impairment.is_some() => {}
+                // Members that have started empty know nothing of the others either.
+                Err(reason @ NoStatus::NoUrl(NoClientUrl::NotStarted)) => problems.push(format!(
+                    "Member {name} is unstarted: {reason}\n\
+                     If it has run before, the others may have started empty, and it may have the\n\
+                     only copy of your keys. Keep its files, start it, and run this command again."
+                )),
                 Err(reason) => problems.push(format!("Member {name} is {}: {reason}", report.role())),
                 Ok(status) => {
                     if status.leader == 0 {
@@ -422,7 +428,8 @@ mod tests {
     fn an_unstarted_member_may_also_be_one_that_its_peers_reject() {
         let mut survey = healthy();
         survey.members[2].status = Err(NoStatus::NoUrl(NoClientUrl::NotStarted));
-        assert!(survey.problems()[0].ends_with("has not started yet or cannot join; read its log"));
+        assert!(first_lines(&survey)[0].ends_with("has not started yet or cannot join; read its log"));
+        assert!(survey.problems()[0].contains("the others may have started empty"));
     }
 
     #[test]

@@ -136,9 +136,8 @@ fn remedy(reason: &str) -> &'static str {
              and restore the same snapshot on it or start it with --initial-cluster-state=existing"
         }
         OTHER_FOUNDING => {
-            "two clusters have the same ID; compare them with `etcdctl endpoint status`, or with \
-             `kontiki utl verify` once they are stopped, then stop the members whose \
-             data you do not need and move their data directories away"
+            "two clusters have the same ID, and either may have your keys; keep all files, compare them with \
+             `kontiki status`, and follow \"Restore the cluster\" in the disaster recovery guide"
         }
         MALFORMED_PEER_MESSAGE => {
             "upgrade the older of the two members; if both run the same version, \

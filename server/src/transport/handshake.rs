@@ -147,9 +147,8 @@ pub(super) fn handshake_error(refusal: Refusal) -> HandshakeError {
         }
         Refusal::EarlierCluster => {
             "the peer was a member of this cluster, but now belongs to another founding of the cluster: \
-             a majority was started with empty or earlier data directories. Compare the sides with \
-             `etcdctl endpoint status`, or with `kontiki utl verify` once they are stopped, then stop \
-             the members whose data you do not need and move their data directories away"
+             a majority was started with empty or earlier data directories. Keep all files, compare the sides with \
+             `kontiki status`, and follow \"Restore the cluster\" in the disaster recovery guide"
         }
         Refusal::MustStop(StopReason::Listed(_)) => {
             "the peer started empty with other IDs, and is restarting to rejoin this cluster"
