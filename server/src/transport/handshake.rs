@@ -147,8 +147,9 @@ pub(super) fn handshake_error(refusal: Refusal) -> HandshakeError {
         }
         Refusal::EarlierCluster => {
             "the peer was a member of this cluster, but now belongs to another founding of the cluster: \
-             a majority was started with empty or earlier data directories. Keep all files, compare the sides with \
-             `kontiki status`, and follow \"Restore the cluster\" in the disaster recovery guide"
+             a majority was started with empty or earlier data directories. Compare the sides with \
+             `etcdctl endpoint status`, or with `kontiki utl verify` once they are stopped, then stop \
+             the members whose data you do not need and move their data directories away"
         }
         Refusal::MustStop(StopReason::Listed(_)) => {
             "the peer started empty with other IDs, and is restarting to rejoin this cluster"
@@ -173,7 +174,8 @@ pub(super) fn shows_other_founding(error: &io::Error) -> bool {
     let Some(rejection) = error.get_ref().and_then(|cause| cause.downcast_ref::<HandshakeError>()) else {
         return false;
     };
-    // The protocol has no codes for these two refusals, so they arrive as text.
+    // The protocol has no codes for these two refusals, so they arrive as text. Older members send the same texts, which
+    // must therefore not be reworded.
     let texts = [Refusal::EarlierCluster, Refusal::RestoredPeer].map(handshake_error);
     matches!(rejection, HandshakeError::Founding { .. } | HandshakeError::Cluster { .. })
         || texts.contains(rejection)
