@@ -6,8 +6,9 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use server::checks::{CheckResult, CheckStatus, check_migration};
 use server::config::Loaded;
-use server::lifecycle::{CheckResult, CheckStatus, check_migration, load_config};
+use server::lifecycle::load_config;
 use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 
 use crate::exit;

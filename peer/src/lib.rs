@@ -3,7 +3,7 @@
 //! `docs/internals/formats/peer-protocol.md` describes the design.
 //!
 //! This crate encodes and decodes, and [`connections`] decides when to connect and disconnect. The
-//! `transport` module of the server crate owns the sockets and handles rejections.
+//! `peers` module of the server crate owns the sockets and handles rejections.
 //!
 //! Every member opens two connections to every other member, one for each [`Lane`], so that votes and
 //! heartbeats never wait behind large log entries. The member that connects is the *dialer*, and the other is

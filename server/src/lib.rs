@@ -12,12 +12,14 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`lifecycle`] | startup, shutdown and signals |
+//! | [`checks`] | the checks of a configuration and of a migration, before a member starts |
+//! | [`lifecycle`] | startup and shutdown |
 //! | `threads` | the event loops of the replica thread and the frontend threads |
 //! | `http` | health checks, `/metrics` and the JSON gateway |
 //! | `tasks` | components that run beside the replica's event loop, such as automatic compaction |
-//! | `conn`, `transport`, `disk_io` | client connections, peer connections and disk operations |
+//! | `conn`, `peers`, `disk_io` | client connections, peer connections and disk operations |
 //! | `context` | the state that all tasks of one thread share |
+//! | [`migration`], [`process`] | the import from etcd and the rollback; signals, systemd and re-execution |
 //! | [`bootstrap`], [`datadir`], [`tls`], [`config`] | cluster bootstrap, the data directory, TLS and flags |
 //! | `runtime`, [`telemetry`], [`version`] | the I/O backends, logs and metrics, and version numbers |
 //!
@@ -40,6 +42,7 @@
 //! ```
 
 pub mod bootstrap;
+pub mod checks;
 pub mod config;
 mod conn;
 mod context;
@@ -48,13 +51,15 @@ pub mod datadir;
 mod disk_io;
 mod http;
 pub mod lifecycle;
+pub mod migration;
+mod peers;
+pub mod process;
 mod runtime;
 mod stopwatch;
 mod tasks;
 pub mod telemetry;
 mod threads;
 pub mod tls;
-mod transport;
 pub mod version;
 
 pub use config::Config;

@@ -1,7 +1,7 @@
 //! `kontiki utl delete-etcd-files`, which follows an import of etcd's data.
 
-use server::datadir::import::ImportError;
 use server::datadir::{DataDir, LOCK_WAIT};
+use server::migration::import::ImportError;
 
 use super::member::DirArgs;
 

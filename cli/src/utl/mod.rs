@@ -100,7 +100,7 @@ pub(crate) enum UtlError {
     #[error(transparent)]
     Status(#[from] status::StatusError),
     #[error(transparent)]
-    Import(#[from] server::datadir::import::ImportError),
+    Import(#[from] server::migration::import::ImportError),
     #[error(transparent)]
     Rollback(#[from] rollback::RollbackToolError),
 }

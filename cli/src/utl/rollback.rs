@@ -6,8 +6,8 @@ use std::fmt::Write;
 use clap::Args;
 use server::config::{Config, Loaded};
 use server::datadir::LOCK_WAIT;
-use server::datadir::rollback::{self, Conversion, RollbackError, RollbackOutcome, RollbackSettings};
 use server::lifecycle::load_config;
+use server::migration::rollback::{self, Conversion, RollbackError, RollbackOutcome, RollbackSettings};
 use server::version::EtcdVersion;
 
 use super::member::progress_printer;

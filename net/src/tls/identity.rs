@@ -5,9 +5,10 @@ use std::sync::Arc;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use x509_cert::der::{AnyRef, Decode, Encode, Tag, Tagged};
+use x509_cert::der::{Decode, Encode};
 
 use super::certificate::X509;
+use super::pkcs8;
 use super::protocol::Protocol;
 use super::rejection::Rejection;
 use super::trust::TrustStore;
@@ -64,7 +65,7 @@ pub fn parse_key_pair(
         error => KeyPairError::KeyPem(error),
     })?;
     // As in Go, the contents of the PEM block decide its format, and not its label.
-    let key = PrivateKeyDer::try_from(as_pkcs8_version_1(key.secret_der().to_vec()))
+    let key = PrivateKeyDer::try_from(pkcs8::as_version_1(key.secret_der().to_vec()))
         .ok()
         .and_then(|key| protocol.provider.key_provider.load_private_key(key).ok())
         .ok_or(KeyPairError::UnsupportedKey)?;
@@ -72,19 +73,6 @@ pub fn parse_key_pair(
         Some(public) if public.as_ref() != certificate_public_key => Err(KeyPairError::Mismatch),
         _ => Ok(Arc::new(CertifiedKey::new(chain, key))),
     }
-}
-
-/// Removes the optional fields from a private key in the PKCS #8 format, and returns any other DER data unchanged.
-///
-/// Go ignores those fields. `aws-lc-rs` rejects some forms of the public key that version 2 (RFC 5958) adds.
-pub fn as_pkcs8_version_1(der: Vec<u8>) -> Vec<u8> {
-    let shortened = match Vec::<AnyRef<'_>>::from_der(&der).as_deref() {
-        Ok(&[_version, algorithm, key, ..]) if algorithm.tag() == Tag::Sequence => {
-            AnyRef::new(Tag::Integer, &[0]).and_then(|version| vec![version, algorithm, key].to_der()).ok()
-        }
-        _ => None,
-    };
-    shortened.unwrap_or(der)
 }
 
 /// An error from parsing a bundle of CA certificates.

@@ -23,6 +23,7 @@ pub mod identity;
 mod limits;
 pub mod names;
 pub mod own_chain;
+pub mod pkcs8;
 pub mod protocol;
 pub mod rejection;
 pub mod server;

@@ -23,7 +23,7 @@ instead of serving an empty cluster. Do not remove this file. To give the data t
 
 /// Durably creates the guard file in the member directory `member`, unless it exists. An empty directory of
 /// the same name is replaced.
-pub(super) fn install(member: &Path) -> Result<(), DataDirError> {
+pub(crate) fn install(member: &Path) -> Result<(), DataDirError> {
     let path = member.join(GUARD);
     if path.is_dir() {
         fs::remove_dir(&path).map_err(|error| DataDirError::Io(path.clone(), "remove", error))?;

@@ -39,7 +39,7 @@ pub enum DirState {
     Fresh,
     /// An earlier first start was interrupted before the member served any request.
     Unfinished,
-    /// The directory holds the data of an etcd member, which must be [imported](super::import::import).
+    /// The directory holds the data of an etcd member, which must be [imported](crate::migration::import::import).
     Etcd,
     /// The directory holds the data of the given member.
     Initialized(Identity),

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why a lock could not be acquired.
-pub(super) enum LockError {
+pub(crate) enum LockError {
     /// Another process holds the lock. Its process ID is given if it could be determined.
     Held(Option<u32>),
     /// The file system does not support locks, or the call failed.
@@ -23,7 +23,7 @@ pub(super) enum LockError {
 }
 
 /// Locks `file` exclusively, retrying for up to `wait`. The lock is released when `file` is closed.
-pub(super) fn acquire(file: &File, wait: Duration) -> Result<(), LockError> {
+pub(crate) fn acquire(file: &File, wait: Duration) -> Result<(), LockError> {
     let deadline = Instant::now() + wait;
     loop {
         match flock(file, FlockOperation::NonBlockingLockExclusive) {

@@ -23,15 +23,12 @@
 //! reports it as [`DirState::Unfinished`], and it is created again.
 
 mod error;
-mod guard;
-mod handover;
+pub(crate) mod guard;
 mod identity;
-pub mod import;
 mod inspect;
-mod lock;
+pub(crate) mod lock;
 mod restoring;
-pub mod rollback;
-mod stamp;
+pub(crate) mod stamp;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -49,28 +46,28 @@ pub use identity::{Identity, IdentityError};
 pub use inspect::{DirState, Inspection, check_no_member_below, inspect};
 
 const MEMBER: &str = "member";
-const GUARD: &str = "snap";
-const IDENTITY: &str = "identity";
+pub(crate) const GUARD: &str = "snap";
+pub(crate) const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
-const WAL: &str = "log";
-const HISTORY: &str = "history";
-const INDEX: &str = "index.db";
+pub(crate) const WAL: &str = "log";
+pub(crate) const HISTORY: &str = "history";
+pub(crate) const INDEX: &str = "index.db";
 const RESERVE: &str = "reserve";
 const INCOMING: &str = "incoming";
 const WAL_MANIFEST: &str = "wal.manifest";
 const RESTORING: &str = "restoring";
-const IDENTITY_IMPORT: &str = "identity.import";
-const IDENTITY_ROLLBACK: &str = "identity.rollback";
-const ROLLED_BACK: &str = "rolled-back";
+pub(crate) const IDENTITY_IMPORT: &str = "identity.import";
+pub(crate) const IDENTITY_ROLLBACK: &str = "identity.rollback";
+pub(crate) const ROLLED_BACK: &str = "rolled-back";
 
 /// The name under which an import keeps etcd's directory `snap`.
-const ETCD_SNAP: &str = "snap.etcd";
+pub(crate) const ETCD_SNAP: &str = "snap.etcd";
 
 /// etcd's database, inside its directory `snap`.
-const ETCD_DATABASE: &str = "db";
+pub(crate) const ETCD_DATABASE: &str = "db";
 
 /// etcd's default WAL directory, inside `member`.
-const ETCD_WAL: &str = "wal";
+pub(crate) const ETCD_WAL: &str = "wal";
 
 /// The names in `member` that show that it has held a member's data.
 const KNOWN_NAMES: &[&str] =
@@ -98,17 +95,17 @@ pub fn is_kept_by_rollback(member: &Path) -> bool {
 }
 
 /// Returns whether an import or a rollback has begun in the member directory `member`, and has not ended.
-fn is_changing_servers(member: &Path) -> bool {
+pub(crate) fn is_changing_servers(member: &Path) -> bool {
     [IDENTITY_IMPORT, IDENTITY_ROLLBACK].iter().any(|name| member.join(name).exists())
 }
 
 /// Returns the WAL directory of the member directory `member`. `wal_dir` is the value of `--wal-dir`.
-fn wal_path(member: &Path, wal_dir: Option<&Path>) -> PathBuf {
+pub(crate) fn wal_path(member: &Path, wal_dir: Option<&Path>) -> PathBuf {
     wal_dir.map_or_else(|| member.join(WAL), Path::to_owned)
 }
 
 /// Returns the sorted names in the directory `path`, or none if it does not exist.
-fn list(path: &Path) -> Result<Vec<String>, DataDirError> {
+pub(crate) fn list(path: &Path) -> Result<Vec<String>, DataDirError> {
     let names = fs::read_dir(path).and_then(|entries| {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     });
@@ -362,7 +359,7 @@ fn has_wal(dir: &Path) -> Result<bool, DataDirError> {
 }
 
 /// Returns the paths of the segments of etcd's WAL in `dir`, oldest first.
-fn etcd_segments(dir: &Path) -> Result<Vec<PathBuf>, DataDirError> {
+pub(crate) fn etcd_segments(dir: &Path) -> Result<Vec<PathBuf>, DataDirError> {
     Ok(list(dir)?.iter().filter(|name| inspect::is_etcd_segment(name)).map(|name| dir.join(name)).collect())
 }
 
@@ -372,7 +369,7 @@ fn is_wal_file(name: &str) -> bool {
 }
 
 /// Returns the names of the engine's files in `dir`, which is the engine's directory `prefix`.
-fn engine_files(dir: &Path, prefix: &str) -> Result<Vec<String>, DataDirError> {
+pub(crate) fn engine_files(dir: &Path, prefix: &str) -> Result<Vec<String>, DataDirError> {
     let mut names = list(dir)?;
     names.retain(|name| FileName::parse(&Path::new(prefix).join(name)).is_some());
     Ok(names)
@@ -380,7 +377,7 @@ fn engine_files(dir: &Path, prefix: &str) -> Result<Vec<String>, DataDirError> {
 
 /// Durably removes the engine's files of an interrupted first start. Other files stay, because the WAL
 /// directory may be shared with them.
-fn clear_unfinished(member: &Path, wal: &Path, evidence: Evidence) -> Result<(), DataDirError> {
+pub(crate) fn clear_unfinished(member: &Path, wal: &Path, evidence: Evidence) -> Result<(), DataDirError> {
     for (dir, prefix) in [(member, ""), (&member.join(HISTORY), HISTORY), (wal, WAL)] {
         let names = engine_files(dir, prefix)?;
         for leftover in names.iter().map(|name| dir.join(name)) {
@@ -394,13 +391,13 @@ fn clear_unfinished(member: &Path, wal: &Path, evidence: Evidence) -> Result<(),
     Ok(())
 }
 
-fn lock_dir(path: &Path, wait: Duration) -> Result<File, DataDirError> {
+pub(crate) fn lock_dir(path: &Path, wait: Duration) -> Result<File, DataDirError> {
     let dir = File::open(path).map_err(|error| DataDirError::Io(path.to_owned(), "open", error))?;
     lock::acquire(&dir, wait).map_err(|error| lock_error(path, error))?;
     Ok(dir)
 }
 
-fn lock_error(path: &Path, error: lock::LockError) -> DataDirError {
+pub(crate) fn lock_error(path: &Path, error: lock::LockError) -> DataDirError {
     match error {
         lock::LockError::Held(pid) => DataDirError::Locked(path.to_owned(), pid),
         lock::LockError::Io(error) => DataDirError::Io(path.to_owned(), "lock", error),
@@ -408,7 +405,7 @@ fn lock_error(path: &Path, error: lock::LockError) -> DataDirError {
 }
 
 /// Creates `path` and its missing parents with mode 0700, and syncs the parent of each new directory.
-fn make_dir(path: &Path) -> Result<(), DataDirError> {
+pub(crate) fn make_dir(path: &Path) -> Result<(), DataDirError> {
     if path.is_dir() {
         return Ok(());
     }
@@ -428,7 +425,7 @@ fn make_dir(path: &Path) -> Result<(), DataDirError> {
 }
 
 /// Durably creates the file `name` in `dir`.
-fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirError> {
+pub(crate) fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirError> {
     let path = dir.join(name);
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     file.and_then(|mut file| file.write_all(contents).and_then(|()| file.sync_all()))
@@ -438,7 +435,7 @@ fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirErr
 
 /// Durably removes the file `name` from `dir`. The directory is synced even if the file is already gone,
 /// because an earlier process may have stopped before its sync.
-fn remove_file(dir: &Path, name: &str, evidence: Evidence) -> Result<(), DataDirError> {
+pub(crate) fn remove_file(dir: &Path, name: &str, evidence: Evidence) -> Result<(), DataDirError> {
     match deletion::remove_file(&dir.join(name), evidence) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(DataDirError::Io(dir.join(name), "remove", error))
@@ -448,19 +445,19 @@ fn remove_file(dir: &Path, name: &str, evidence: Evidence) -> Result<(), DataDir
 }
 
 /// Durably renames a file within `dir`.
-fn rename(dir: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
+pub(crate) fn rename(dir: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
     fs::rename(dir.join(from), dir.join(to))
         .map_err(|error| DataDirError::Io(dir.join(from), "rename", error))?;
     sync_dir(dir)
 }
 
 /// Returns the free space in `dir` in bytes, or `None` if its file system reports no size.
-fn free_bytes_in(dir: &Path) -> Result<Option<u64>, DataDirError> {
+pub(crate) fn free_bytes_in(dir: &Path) -> Result<Option<u64>, DataDirError> {
     let free = File::open(dir).and_then(|dir| free_bytes(&dir));
     free.map_err(|error| DataDirError::Io(dir.to_owned(), "find the free space of", error))
 }
 
-fn sync_dir(path: &Path) -> Result<(), DataDirError> {
+pub(crate) fn sync_dir(path: &Path) -> Result<(), DataDirError> {
     let synced = File::open(path).and_then(|dir| dir.sync_all());
     synced.map_err(|error| DataDirError::Io(path.to_owned(), "sync directory", error))
 }

@@ -18,17 +18,17 @@ use crate::runtime::random;
 const SUFFIX: &str = ".stamp";
 
 /// Returns true if `name` is the name of a stamp.
-pub(super) fn is_stamp(name: &str) -> bool {
+pub(crate) fn is_stamp(name: &str) -> bool {
     name.strip_suffix(SUFFIX).is_some_and(|hex| hex.len() == 16 && u64::from_str_radix(hex, 16).is_ok())
 }
 
 /// Returns the names of the stamps in `dir`.
-pub(super) fn read(dir: &Path) -> Result<BTreeSet<String>, DataDirError> {
+pub(crate) fn read(dir: &Path) -> Result<BTreeSet<String>, DataDirError> {
     Ok(list(dir)?.into_iter().filter(|name| is_stamp(name)).collect())
 }
 
 /// Durably replaces the stamps of both directories with a new one. `wal` must hold no segment.
-pub(super) fn renew(member: &Path, wal: &Path) -> Result<(), DataDirError> {
+pub(crate) fn renew(member: &Path, wal: &Path) -> Result<(), DataDirError> {
     let name = format!("{:016x}{SUFFIX}", u64::from_le_bytes(random()));
     for dir in [member, wal] {
         for old in read(dir)?.into_iter().map(|old| dir.join(old)) {
@@ -43,7 +43,7 @@ pub(super) fn renew(member: &Path, wal: &Path) -> Result<(), DataDirError> {
 }
 
 /// Checks that the two directories have one origin. A missing stamp is no evidence of a second one.
-pub(super) fn check(member: &Path, wal: &Path) -> Result<(), DataDirError> {
+pub(crate) fn check(member: &Path, wal: &Path) -> Result<(), DataDirError> {
     let (of_member, of_wal) = (read(member)?, read(wal)?);
     if of_member.len() > 1 {
         Err(DataDirError::MixedMembers(member.to_owned()))

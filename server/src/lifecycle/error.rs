@@ -18,7 +18,7 @@ type Cause = Box<dyn Error>;
 
 /// The reason why the process exits with a failure status.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RunError {
+pub(crate) enum RunError {
     #[error("cannot install signal handlers: {0}")]
     SignalHandlers(io::Error),
     #[error("{0}")]
@@ -95,13 +95,13 @@ pub(super) enum RunError {
 }
 
 impl RunError {
-    pub(super) fn data_dir(error: impl Into<Cause>) -> RunError {
+    pub(crate) fn data_dir(error: impl Into<Cause>) -> RunError {
         RunError::DataDir(error.into())
     }
 
     /// Returns the log messages for the error. An error that etcd reports with the same text also has etcd's
     /// message, which is `discovery failed`. Every other error has the message `failed to start`.
-    pub(super) fn into_startup_error(self) -> StartupError {
+    pub(crate) fn into_startup_error(self) -> StartupError {
         match self {
             RunError::Bootstrap(failure) => failure,
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()),

@@ -172,7 +172,7 @@ fn bind_with_retry(bind: impl Fn() -> io::Result<Listener>) -> io::Result<Listen
 }
 
 /// Returns the socket address for a listen URL, whose host is an IP address or `localhost`.
-pub(super) fn resolve(url: &Url) -> Result<SocketAddr, RunError> {
+pub(crate) fn resolve(url: &Url) -> Result<SocketAddr, RunError> {
     let address = match url.host().parse::<IpAddr>() {
         Ok(ip) => url.port().parse().map(|port| SocketAddr::new(ip, port)).ok(),
         Err(_) => {

@@ -14,27 +14,19 @@
 //! `reopen` installs a received Raft snapshot without leaving step 3. A member that finds damage which its
 //! peers can repair re-executes itself; see `crate::damage`.
 
-mod bus_error;
-mod certificate_check;
 mod certificates;
-mod dry_run;
-mod error;
+pub(crate) mod error;
 mod greeting;
 mod host_limits;
 mod install_progress;
 mod io_backend;
-mod listeners;
-mod migrate_check;
+pub(crate) mod listeners;
 mod open_replica;
-mod preinit;
-mod reexec;
 mod reopen;
 mod serve;
-mod settings;
+pub(crate) mod settings;
 mod shutdown;
-pub mod signals;
-mod startup;
-mod systemd;
+pub(crate) mod startup;
 mod uring_trial;
 
 use std::ffi::OsString;
@@ -46,14 +38,12 @@ use engine::replica::handshake::StopReason;
 use crate::config::flags::Invocation;
 use crate::config::{self, Config, HostInfo, Loaded};
 use crate::datadir::member_dir;
+use crate::process::signals::Signals;
+use crate::process::{bus_error, preinit, reexec};
 pub use crate::runtime::random;
 use crate::telemetry::logging::Logger;
-pub use certificate_check::CertificateProblem;
-pub use dry_run::{DryRun, dry_run};
 use error::RunError;
-pub use migrate_check::{CheckResult, CheckStatus, ReportCheck, check_migration};
 use shutdown::ExitReason;
-use signals::Signals;
 pub use uring_trial::{TRIAL_ARGUMENT, run_trial};
 
 /// Loads the configuration from the command line `args`, whose first element is the program name, and from the

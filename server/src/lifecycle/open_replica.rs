@@ -19,10 +19,10 @@ use storage::pager::mapping;
 
 use super::error::RunError;
 use super::install_progress::{InstallProgressDisk, PROGRESS_INTERVAL};
-use super::reexec::was_reexeced;
 use crate::damage;
 use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
+use crate::process::reexec::was_reexeced;
 use crate::runtime::random;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::rate_limit::LogRateLimiter;

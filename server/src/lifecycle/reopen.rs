@@ -28,9 +28,9 @@ use engine::replica::{self, InstallProgress, Replica};
 use tuning::probe::limits::address_space_bytes;
 
 use super::open_replica::ReplicaOpener;
-use super::reexec::reexec;
 use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
+use crate::process::reexec::reexec;
 use crate::runtime::CpuClock;
 use crate::telemetry::logging::Logger;
 use crate::threads::ReplicaThread;

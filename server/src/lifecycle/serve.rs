@@ -20,20 +20,20 @@ use super::certificates::report_certificates;
 use super::error::RunError;
 use super::greeting::greeting;
 use super::listeners::{BoundListener, ListenAddress, ListenGuard, stop_while_gone};
-use super::reexec::reexec;
 use super::reopen::Reopener;
 use super::settings::{
     client_memory, dispatcher_config, gateway_request_bytes_max, http_access, transport_config,
 };
 use super::shutdown::{self, ExitReason};
-use super::signals::{Signal, Signals};
 use super::startup::Prepared;
-use super::systemd;
 use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer, ConnectionBudget, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::DamageHandler;
 use crate::http::{HttpSettings, ProbeTimeouts, StatusSource};
+use crate::process::reexec::reexec;
+use crate::process::signals::{Signal, Signals};
+use crate::process::systemd;
 use crate::tasks::rolling_switch::wait_for_verification;
 use crate::tasks::{free_space, maintenance, readiness};
 use crate::telemetry::logging::{Logger, Value};

@@ -16,10 +16,10 @@ use tuning::probe::memory::MemoryLimits;
 
 use crate::config::{AllowList, Config};
 use crate::datadir::Identity;
-use crate::datadir::import::ApplyLimits;
+use crate::migration::import::ApplyLimits;
+use crate::peers::TransportConfig;
 use crate::runtime::{random, wall_clock};
 use crate::telemetry::logging::Logger;
-use crate::transport::TransportConfig;
 
 /// Mappings of the history may cover at most the memory available to the process divided by this. That makes
 /// it unlikely that the kernel reclaims them, and keeps them within a limit on address space.
@@ -40,7 +40,7 @@ fn request_bytes_max(config: &Config) -> usize {
 }
 
 /// Returns the settings with which an import converts etcd's entries. They do not depend on the member's IDs.
-pub(super) fn apply_limits(config: &Config) -> ApplyLimits {
+pub(crate) fn apply_limits(config: &Config) -> ApplyLimits {
     let identity = Identity { cluster_id: 1, member_id: MemberId(1), initial_members: Vec::new() };
     let settings = replica_config(config, &identity, wal::Config::default());
     ApplyLimits {

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use engine::replica::handshake::{Listing, StopReason};
 
 use super::listeners::{self, ListenGuard};
-use super::reexec::reexec_as;
-use super::signals::{Signal, Signals};
-use super::systemd;
 use crate::config::Config;
 use crate::conn::ConnectionHandler;
 use crate::datadir::DataDir;
+use crate::process::reexec::reexec_as;
+use crate::process::signals::{Signal, Signals};
+use crate::process::systemd;
 use crate::telemetry::logging::Logger;
 use crate::threads::ReplicaThread;
 

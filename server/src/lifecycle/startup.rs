@@ -20,14 +20,14 @@ use super::host_limits;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
-use super::reexec::{inherited_listing, was_reexeced};
 use super::settings::{apply_limits, replica_config};
-use super::signals::Signals;
 use crate::bootstrap::{ForcedMember, bootstrap};
 use crate::config::{Config, TlsInfo};
-use crate::datadir::import::{ImportPreview, import};
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
+use crate::migration::import::{ImportPreview, import};
+use crate::process::reexec::{inherited_listing, was_reexeced};
+use crate::process::signals::Signals;
 use crate::telemetry::cluster_events::log_data_loss;
 use crate::telemetry::logging::Logger;
 use crate::tls::{TlsConfigs, TlsFiles};
@@ -144,7 +144,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
 }
 
 /// Checks the limits of this process.
-pub(super) fn check_host(config: &Config) -> Result<(), RunError> {
+pub(crate) fn check_host(config: &Config) -> Result<(), RunError> {
     host_limits::check().map_err(RunError::HostLimit)?;
     if config.memory_mlock {
         // The size of the index is known only later, but a start that must fail should change nothing.
@@ -154,7 +154,7 @@ pub(super) fn check_host(config: &Config) -> Result<(), RunError> {
 }
 
 /// Returns the state of the data directory, and warns about unknown files in it.
-pub(super) fn inspect_data_dir(config: &Config, log: &Logger) -> Result<DirState, RunError> {
+pub(crate) fn inspect_data_dir(config: &Config, log: &Logger) -> Result<DirState, RunError> {
     let inspection =
         datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map_err(RunError::data_dir)?;
     for file in &inspection.unknown_files {
@@ -177,7 +177,7 @@ fn load_credentials(config: &Config, log: &Logger) -> Result<Credentials, RunErr
 }
 
 /// Reads the TLS files that `security` names, if any, and logs `message`.
-pub(super) fn load_tls(
+pub(crate) fn load_tls(
     config: &Config,
     security: &TlsInfo,
     message: &str,
@@ -193,7 +193,7 @@ pub(super) fn load_tls(
 }
 
 /// Loads the keys for tokens. Returns `None` if `--auth-token` selects simple tokens.
-pub(super) fn load_jwt(config: &Config, log: &Logger) -> Result<Option<Arc<Jwt>>, RunError> {
+pub(crate) fn load_jwt(config: &Config, log: &Logger) -> Result<Option<Arc<Jwt>>, RunError> {
     let jwt = match config.auth_token.split_once(',').unwrap_or((&config.auth_token, "")) {
         ("jwt", options) => {
             Jwt::open(options, |path| std::fs::read(path)).map_err(|error| RunError::Jwt(error.into()))?

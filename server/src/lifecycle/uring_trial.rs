@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tuning::ProbeError;
 
-use super::preinit;
+use crate::process::preinit;
 use crate::runtime;
 use crate::telemetry::logging::Logger;
 

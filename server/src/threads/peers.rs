@@ -11,8 +11,8 @@ use engine::replica::message::Message;
 use engine::types::MemberId;
 
 use crate::context::ThreadContext;
+use crate::peers::{PeerSink, Piggyback, Transport};
 use crate::telemetry::cluster_events::{log_data_loss, log_missing_restore};
-use crate::transport::{PeerSink, Piggyback, Transport};
 
 /// The transport of the replica thread, which delivers messages directly to the replica.
 pub(super) type ReplicaTransport = Transport<ThreadContext<Replica>>;

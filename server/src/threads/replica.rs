@@ -26,11 +26,11 @@ use super::peers::PeerSender;
 use crate::conn::Connections;
 use crate::context::{LoopState, ThreadContext};
 use crate::disk_io::{BlockingIo, DiskIo, WalIo};
+use crate::peers::{Transport, TransportConfig, TransportDeps};
 use crate::runtime::wall_clock;
 use crate::stopwatch::Stopwatch;
 use crate::tasks::{ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
-use crate::transport::{Transport, TransportConfig, TransportDeps};
 
 /// Maximum time between two timer ticks while the thread is idle.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,7 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, setrlimit};
-use server::lifecycle::signals::Signals;
+use server::process::signals::Signals;
 use server::telemetry::logging::{Logger, Options};
 
 const ROLE: &str = "KONTIKI_TEST_ROLE";

@@ -14,7 +14,7 @@ use aws_lc_rs::signature::{
 };
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use net::tls::identity::as_pkcs8_version_1;
+use net::tls::pkcs8;
 use x509_cert::certificate::{CertificateInner, Raw};
 use x509_cert::der::Decode;
 use x509_cert::der::asn1::UintRef;
@@ -134,7 +134,7 @@ impl Method {
                 .map(PrivateKey::Ecdsa),
             Method::EdDsa => Ed25519KeyPair::from_pkcs8(&der).ok().map(PrivateKey::Ed25519),
         };
-        pem_blocks(file).into_iter().map(as_pkcs8_version_1).find_map(parse).ok_or(
+        pem_blocks(file).into_iter().map(pkcs8::as_version_1).find_map(parse).ok_or(
             JwtConfigError::InvalidPrivateKey(match self {
                 Method::Rsa(..) => "an RSA key with 2048 to 8192 bits",
                 Method::Ecdsa(_) => "an ECDSA key on P-256, P-384 or P-521",

@@ -34,10 +34,11 @@ use storage::wal;
 
 pub use self::error::RollbackError;
 use super::handover::{KeptFiles, Paths};
-use super::{
+use super::import;
+use crate::datadir::{
     DataDir, DataDirError, DirState, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, IDENTITY, IDENTITY_IMPORT,
-    IDENTITY_ROLLBACK, Identity, create_file, etcd_segments, free_bytes_in, import, inspect, lock_dir,
-    make_dir, remove_file, rename, sync_dir,
+    IDENTITY_ROLLBACK, Identity, create_file, etcd_segments, free_bytes_in, inspect, lock_dir, make_dir,
+    remove_file, rename, sync_dir,
 };
 use crate::runtime::random;
 use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};

@@ -39,31 +39,31 @@ static CONFIG: OnceLock<Vec<u8>> = OnceLock::new();
 /// # Errors
 ///
 /// Returns an error if the file cannot be read.
-pub(super) fn read_config_file(path: &str) -> io::Result<Vec<u8>> {
+pub(crate) fn read_config_file(path: &str) -> io::Result<Vec<u8>> {
     let contents = std::fs::read(std::env::var_os(CONFIG_COPY).unwrap_or_else(|| path.into()))?;
     Ok(CONFIG.get_or_init(|| contents).clone())
 }
 
 /// Returns whether this process was started by [`reexec`].
-pub(super) fn was_reexeced() -> bool {
+pub(crate) fn was_reexeced() -> bool {
     std::env::var_os(REEXEC_MARKER).is_some()
 }
 
 /// Executes this program again with the same arguments. All file descriptors except the standard streams are
 /// closed, as if the process had been killed. Returns only on failure.
-pub(super) fn reexec() -> io::Error {
+pub(crate) fn reexec() -> io::Error {
     execute(reexec_command())
 }
 
 /// Works like [`reexec`], and makes [`inherited_listing`] return `listing` in the new process.
-pub(super) fn reexec_as(listing: Listing) -> io::Error {
+pub(crate) fn reexec_as(listing: Listing) -> io::Error {
     let mut command = reexec_command();
     command.env(LISTING, format!("{}/{}", listing.cluster, listing.member.0));
     execute(command)
 }
 
 /// Returns the IDs that an earlier process has passed to [`reexec_as`].
-pub(super) fn inherited_listing() -> Option<Listing> {
+pub(crate) fn inherited_listing() -> Option<Listing> {
     let text = std::env::var(LISTING).ok()?;
     let (cluster, member) = text.split_once('/')?;
     Some(Listing { cluster: cluster.parse().ok()?, member: MemberId(member.parse().ok()?) })

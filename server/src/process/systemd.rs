@@ -14,7 +14,7 @@ use crate::telemetry::logging::Logger;
 
 /// A state of the service that systemd is told about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ServiceState {
+pub(crate) enum ServiceState {
     /// The member is serving clients.
     Ready,
     /// The member is shutting down.
@@ -31,7 +31,7 @@ impl ServiceState {
 }
 
 /// Reports `state` to systemd if the process runs under it, and logs the outcome with etcd's messages.
-pub(super) fn report(log: &Logger, state: ServiceState) {
+pub(crate) fn report(log: &Logger, state: ServiceState) {
     let socket = std::env::var("NOTIFY_SOCKET").ok();
     match notify(socket.as_deref(), state) {
         Ok(true) if state == ServiceState::Ready => log.info("successfully notified init daemon", &[]),

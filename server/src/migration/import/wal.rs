@@ -16,11 +16,11 @@ use storage::wal::{EntryId, HardState, Identity};
 
 use super::fields::{bytes, integer, integer_list};
 
-pub(in crate::datadir) const METADATA: u64 = 1;
-pub(in crate::datadir) const ENTRY: u64 = 2;
-pub(in crate::datadir) const STATE: u64 = 3;
-pub(in crate::datadir) const CHECKSUM: u64 = 4;
-pub(in crate::datadir) const SNAPSHOT: u64 = 5;
+pub(in crate::migration) const METADATA: u64 = 1;
+pub(in crate::migration) const ENTRY: u64 = 2;
+pub(in crate::migration) const STATE: u64 = 3;
+pub(in crate::migration) const CHECKSUM: u64 = 4;
+pub(in crate::migration) const SNAPSHOT: u64 = 5;
 
 const WORD_BYTES: usize = 8;
 

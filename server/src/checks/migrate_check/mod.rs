@@ -21,14 +21,14 @@ use tuning::profile::IoBackendKind;
 
 pub use self::report::{CheckResult, CheckStatus, ReportCheck};
 use super::dry_run::{DryRun, dry_run};
-use super::error::RunError;
-use super::settings::apply_limits;
 use crate::config::Config;
 use crate::config::flags::{FURTHER_DOCUMENTS, LogField, UNKNOWN_KEY};
-use crate::datadir::import::{
+use crate::datadir::{self, DataDirError, DirState, member_dir};
+use crate::lifecycle::error::RunError;
+use crate::lifecycle::settings::apply_limits;
+use crate::migration::import::{
     DatabaseSummary, ImportError, ImportPreview, QuotaUsage, check_snap_is_movable,
 };
-use crate::datadir::{self, DataDirError, DirState, member_dir};
 use crate::telemetry::logging::Logger;
 
 /// The programs that read or delete etcd's own files, by the end of the data directory that they give etcd.
@@ -89,7 +89,7 @@ fn check_directory(config: &Config) -> CheckResult {
     let dir = config.data_dir.display();
     let problem = match datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map(|found| found.state)
     {
-        Ok(DirState::Etcd) if datadir::import::is_owned_by_etcd(&config.data_dir) => {
+        Ok(DirState::Etcd) if crate::migration::import::is_owned_by_etcd(&config.data_dir) => {
             return CheckResult::passed(SUBJECT, format!("{dir} holds an etcd member"));
         }
         Ok(DirState::Etcd) => format!(

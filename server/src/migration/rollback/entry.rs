@@ -12,7 +12,7 @@ use engine::types::Member;
 use serde_json::json;
 
 use super::message::Message;
-use crate::datadir::import::{MEMBERSHIP_CHANGE, REQUEST};
+use crate::migration::import::{MEMBERSHIP_CHANGE, REQUEST};
 
 /// The caller of a request that etcd must not reject. The user exists and has every permission while
 /// authentication is enabled, and this auth revision is never out of date.

@@ -1,7 +1,7 @@
 //! Passes a member directory that holds the files of both servers from one to the other. The import and the
 //! rollback end with these steps, and `docs/internals/import.md` has the states that a crash can leave.
 //!
-//! `member/snap` is a directory for etcd, and the [guard file](super::guard) for Kontiki. Not every file system
+//! `member/snap` is a directory for etcd, and the [guard file](crate::datadir::guard) for Kontiki. Not every file system
 //! can exchange the two in one step, and etcd must not start while the name is missing. The *outer guard* covers
 //! that time. It is an empty file named `proxy` beside `member`, on which etcd exits before it opens anything.
 //!
@@ -17,7 +17,7 @@ use std::time::Duration;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use storage::deletion::Evidence;
 
-use super::{
+use crate::datadir::{
     DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_ROLLBACK,
     ROLLED_BACK, WAL, create_file, engine_files, guard, inspect, list, lock, lock_error, make_dir,
     member_dir, remove_file, rename, stamp, sync_dir, wal_path,

@@ -13,7 +13,7 @@ const FD_TABLE_SLOTS: u64 = 1 << 16;
 
 /// Raises the soft limits and does the setup. Must be called before any thread is started. Failures are
 /// ignored, because the same work then happens later, on demand.
-pub(super) fn prepare_process() {
+pub(crate) fn prepare_process() {
     limits::prepare();
     // Opening a high descriptor grows the table now, and it never shrinks. Otherwise it would double at the
     // 64th descriptor, at the 128th and so on, while clients are waiting.

@@ -15,8 +15,8 @@ use service::http::peer::{FOUNDING_HEADER, SERVER};
 use super::quorum::{self, Side};
 use super::report::{CheckResult, ReportCheck};
 use crate::config::Config;
-use crate::datadir::import::{DatabaseSummary, ImportPreview};
 use crate::lifecycle::startup::load_tls;
+use crate::migration::import::{DatabaseSummary, ImportPreview};
 use crate::telemetry::logging::Logger;
 use crate::tls::{self, TlsConfigs};
 

@@ -26,10 +26,10 @@ use super::fields::{bytes, bytes_list, integer};
 use super::wal::EtcdEntry;
 
 /// The kind of an etcd entry that holds an `InternalRaftRequest`, or nothing.
-pub(in crate::datadir) const REQUEST: u64 = 0;
+pub(in crate::migration) const REQUEST: u64 = 0;
 
 /// The kind of an etcd entry that holds a `ConfChange`.
-pub(in crate::datadir) const MEMBERSHIP_CHANGE: u64 = 1;
+pub(in crate::migration) const MEMBERSHIP_CHANGE: u64 = 1;
 
 /// The fields of an `InternalRaftRequest` that do not select the type of the request.
 const ID_FIELD: i32 = 1;

@@ -16,7 +16,7 @@ use raft::ConfChange;
 
 use super::entry::{ROOT, encode};
 use super::{RollbackError, check_quota};
-use crate::datadir::import::tests::import_entry;
+use crate::migration::import::tests::import_entry;
 
 fn bytes() -> impl Strategy<Value = &'static [u8]> {
     select(vec![&b""[..], b"\0", b"a", b"\xffkey", &[7; 300]])

@@ -19,8 +19,8 @@ use storage::wal::EntryId;
 use super::entry::Effect;
 use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE, WalDamage};
 use super::*;
-use crate::datadir::rollback::{RollbackError, RollbackOutcome, RollbackSettings, roll_back};
 use crate::datadir::{DirState, INDEX, inspect, member_dir};
+use crate::migration::rollback::{RollbackError, RollbackOutcome, RollbackSettings, roll_back};
 use crate::telemetry::logging::Options;
 use crate::version::EtcdVersion;
 
@@ -246,7 +246,7 @@ fn effect(kind: u64, data: Vec<u8>) -> Effect {
 }
 
 /// Converts the entry of etcd with the given `kind` and `data`.
-pub(in crate::datadir) fn import_entry(kind: u64, data: Vec<u8>) -> kontiki_wal::Entry {
+pub(in crate::migration) fn import_entry(kind: u64, data: Vec<u8>) -> kontiki_wal::Entry {
     let entry = EtcdEntry { id: EntryId { index: 1, term: 1 }, kind, data: data.clone() };
     effect(kind, data).into_entry(&entry, LIMITS)
 }

@@ -11,13 +11,13 @@ use rustix::io::Errno;
 use rustls::pki_types::UnixTime;
 
 use super::certificate_check::{self, CertificateProblem};
-use super::error::RunError;
-use super::listeners::resolve;
-use super::startup::{check_host, inspect_data_dir, load_jwt, load_tls};
 use crate::bootstrap::check_cluster_flags;
 use crate::config::flags::StartupError;
 use crate::config::{ClusterState, Config};
 use crate::datadir::{DirState, check_no_member_below, member_dir};
+use crate::lifecycle::error::RunError;
+use crate::lifecycle::listeners::resolve;
+use crate::lifecycle::startup::{check_host, inspect_data_dir, load_jwt, load_tls};
 use crate::telemetry::logging::{Logger, Output};
 use crate::tls::ExpiryLog;
 

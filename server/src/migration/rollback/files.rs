@@ -18,7 +18,7 @@ use storage::wal::{EntryId, Identity};
 
 use super::entry;
 use super::message::Message;
-use crate::datadir::import::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
+use crate::migration::import::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
 
 /// The name of the only segment. etcd starts to read at the last segment whose index is not above its snapshot's.
 pub(super) const SEGMENT_NAME: &str = "0000000000000000-0000000000000000.wal";

@@ -13,7 +13,7 @@ use signal_hook::consts::SIGBUS;
 use signal_hook::low_level;
 
 /// Installs the handler for the rest of the process's life. Its message names `data_dir`.
-pub(super) fn install(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn install(data_dir: &Path) -> io::Result<()> {
     let dir = data_dir.display();
     let message = format!(
         "kontiki: exiting after SIGBUS: a history segment or index.db in {dir} was truncated or became \

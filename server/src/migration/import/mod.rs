@@ -49,7 +49,7 @@ pub use self::quota::QuotaUsage;
 use self::source::{DatabaseFile, EtcdMember, EtcdState};
 pub(super) use self::wal::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::handover::{KeptFiles, Paths};
-use super::{
+use crate::datadir::{
     DataDir, DataDirError, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK,
     Identity, WAL, clear_unfinished, create_file, etcd_segments, free_bytes_in, inspect, is_changing_servers,
     list, lock_dir, make_dir, remove_file, rename, stamp, sync_dir,
@@ -84,7 +84,7 @@ pub fn check_snap_is_movable(data_dir: &Path) -> Result<(), DataDirError> {
 /// that an interrupted rollback has not given to etcd yet.
 ///
 /// The directory must be in
-/// the state [`DirState::Etcd`](super::DirState::Etcd), and can then be opened with [`DataDir::open`].
+/// the state [`DirState::Etcd`](crate::datadir::DirState::Etcd), and can then be opened with [`DataDir::open`].
 ///
 /// `wal_dir` is the value of `--wal-dir`. The call blocks, and waits up to `wait` for each lock.
 ///

@@ -8,7 +8,7 @@ use engine::types::Member;
 
 use super::report::CheckResult;
 use super::report::CheckStatus::{Failed, Passed, Unchecked, Warning};
-use crate::datadir::import::DatabaseSummary;
+use crate::migration::import::DatabaseSummary;
 
 /// The group with which a member votes once this member has been switched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

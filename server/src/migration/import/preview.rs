@@ -19,8 +19,8 @@ use super::entry::ApplyLimits;
 use super::error::ImportError;
 use super::source::{DatabaseFile, EtcdMember, EtcdState};
 use super::{check_import_space, read_source};
-use crate::datadir::handover::Paths;
 use crate::datadir::inspect;
+use crate::migration::handover::Paths;
 
 /// The number of times that the files are read before the check gives up, and the pause after each.
 const ATTEMPTS_MAX: usize = 60;

@@ -1,0 +1,11 @@
+//! The server's dealings with the operating system as a process: its signals, its service manager, and its own
+//! re-execution.
+//!
+//! These modules know nothing of the member that the process runs. [`lifecycle`](crate::lifecycle) decides when each
+//! of them is used.
+
+pub(crate) mod bus_error;
+pub(crate) mod preinit;
+pub(crate) mod reexec;
+pub mod signals;
+pub(crate) mod systemd;
