@@ -5,14 +5,14 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use super::http2::{Frame, Http2Connection, TrailerChecker, kind};
+use super::http2::{Frame, Http2ClientConnection, TrailerChecker, kind};
 use super::socket::{Socket, Target};
 use super::workload::{KEY_LEN, Template, Workload, key_bytes};
 
 /// A client connection on which several requests can be in flight.
 ///
 /// The run loop uses this trait to queue requests and to collect responses. No method blocks.
-pub trait Connection {
+pub trait LoadConnection {
     /// Returns the underlying socket, which the run loop flushes and polls.
     fn socket(&mut self) -> &mut Socket;
     /// Returns the number of requests that have no response yet.
@@ -22,7 +22,7 @@ pub trait Connection {
     /// Queues a request for key number `key` (see [`key_bytes`]). Its latency is measured from `due`.
     fn request(&mut self, key: u64, due: Instant);
     /// Reads the available input and calls `done` with the due time of each request that has succeeded.
-    /// A request that has failed is only counted in [`Connection::failures`].
+    /// A request that has failed is only counted in [`LoadConnection::failures`].
     ///
     /// # Errors
     ///
@@ -35,7 +35,7 @@ pub trait Connection {
 /// An HTTP/2 connection that sends the unary gRPC calls of one [`Workload`].
 #[derive(Debug)]
 pub struct UnaryConnection {
-    http2: Http2Connection,
+    http2: Http2ClientConnection,
     /// The template for the first request, which adds the headers to the server's HPACK table.
     first_template: Template,
     /// The template for all later requests, which refer to the headers by index.
@@ -64,7 +64,7 @@ impl UnaryConnection {
     /// Returns an error if the connection cannot be established.
     pub fn open(target: &Target, workload: &Workload) -> io::Result<UnaryConnection> {
         Ok(UnaryConnection {
-            http2: Http2Connection::open(target)?,
+            http2: Http2ClientConnection::open(target)?,
             first_template: Template::new(workload, true, target.token.as_deref()),
             later_template: Template::new(workload, false, target.token.as_deref()),
             workload: *workload,
@@ -81,7 +81,7 @@ impl UnaryConnection {
     }
 
     /// Queues a request for `key`, to which the workload's prefix is prepended. The caller must check
-    /// [`Connection::can_send`] first.
+    /// [`LoadConnection::can_send`] first.
     pub fn request_key(&mut self, key: &[u8; KEY_LEN], due: Instant) {
         if self.token.is_some() {
             self.adopt_renewed_token();
@@ -142,7 +142,7 @@ impl UnaryConnection {
     }
 }
 
-impl Connection for UnaryConnection {
+impl LoadConnection for UnaryConnection {
     fn socket(&mut self) -> &mut Socket {
         &mut self.http2.socket
     }

@@ -78,7 +78,7 @@ impl Frame<'_> {
 
 /// The receive buffer of a connection.
 ///
-/// [`Http2Connection::read`] moves the buffer out of the connection, so that the caller can modify the
+/// [`Http2ClientConnection::read`] moves the buffer out of the connection, so that the caller can modify the
 /// connection while it holds frames that borrow from the buffer.
 #[derive(Debug, Default)]
 pub struct ReadBuffer {
@@ -101,7 +101,7 @@ impl ReadBuffer {
 
 /// The client side of an HTTP/2 connection.
 #[derive(Debug)]
-pub struct Http2Connection {
+pub struct Http2ClientConnection {
     /// The underlying socket. Callers append their frames to its output buffer.
     pub socket: Socket,
     /// The connection-level send window in bytes. Callers subtract the DATA payloads that they send.
@@ -111,24 +111,24 @@ pub struct Http2Connection {
     input: ReadBuffer,
 }
 
-impl Http2Connection {
+impl Http2ClientConnection {
     /// Connects to `target`, and queues the connection preface and the client's settings.
     ///
     /// # Errors
     ///
     /// Returns an error if the connection cannot be established.
-    pub fn open(target: &Target) -> io::Result<Http2Connection> {
+    pub fn open(target: &Target) -> io::Result<Http2ClientConnection> {
         let mut socket = Socket::open(target)?;
         socket.output.extend([PREFACE, SETTINGS].concat());
         let input = ReadBuffer { bytes: vec![0; READ_BUFFER_LEN], filled: 0, taken: 0 };
-        let mut http2 = Http2Connection { socket, window: WINDOW_DEFAULT, received: 0, input };
+        let mut http2 = Http2ClientConnection { socket, window: WINDOW_DEFAULT, received: 0, input };
         http2.send_window_update(0, 0x7fff_ffff - WINDOW_DEFAULT as u32);
         Ok(http2)
     }
 
     /// Reads the available input and returns the receive buffer, or `None` if nothing has arrived.
     ///
-    /// The caller must hand the buffer back with [`Http2Connection::restore_buffer`] before it reads again.
+    /// The caller must hand the buffer back with [`Http2ClientConnection::restore_buffer`] before it reads again.
     ///
     /// # Errors
     ///
@@ -143,7 +143,7 @@ impl Http2Connection {
         Ok((len > 0).then(|| std::mem::take(&mut self.input)))
     }
 
-    /// Takes back the buffer that [`Http2Connection::read`] returned, and keeps any incomplete frame in it.
+    /// Takes back the buffer that [`Http2ClientConnection::read`] returned, and keeps any incomplete frame in it.
     pub fn restore_buffer(&mut self, mut input: ReadBuffer) {
         input.bytes.copy_within(input.taken..input.filled, 0);
         (input.filled, input.taken) = (input.filled - input.taken, 0);

@@ -15,7 +15,7 @@
 //! [`run()`] executes a plan against a [`Target`] and returns a [`Summary`].
 //!
 //! The crate implements only the parts of HTTP/2 that gRPC calls need, and it trusts the server's framing, so
-//! it cannot serve as a conformance test. To generate load in another protocol, implement [`Connection`] and
+//! it cannot serve as a conformance test. To generate load in another protocol, implement [`LoadConnection`] and
 //! call [`run_on_connections`].
 //!
 //! # Example
@@ -51,10 +51,10 @@ mod single_call;
 mod socket;
 mod workload;
 
-pub use connection::{Connection, UnaryConnection};
+pub use connection::{LoadConnection, UnaryConnection};
 pub use http2::{
-    CallError, Frame, Http2Connection, ReadBuffer, TrailerChecker, WINDOW_DEFAULT, WINDOW_UPDATE_THRESHOLD,
-    frame_header, kind,
+    CallError, Frame, Http2ClientConnection, ReadBuffer, TrailerChecker, WINDOW_DEFAULT,
+    WINDOW_UPDATE_THRESHOLD, frame_header, kind,
 };
 pub use latencies::Latencies;
 pub use run::{

@@ -5,7 +5,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use super::connection::{Connection, UnaryConnection};
+use super::connection::{LoadConnection, UnaryConnection};
 use super::latencies::Latencies;
 use super::poller::{EPOLL_TIMEOUT_MIN, Poller};
 use super::socket::Target;
@@ -125,7 +125,7 @@ fn wait_for_handshakes(connections: &mut [UnaryConnection]) -> io::Result<()> {
     let (mut poller, end) = (Poller::new()?, Instant::now() + DRAIN_TIMEOUT);
     let mut is_established = vec![false; connections.len()];
     while is_established.contains(&false) && Instant::now() < end {
-        poller.flush(connections.iter_mut().map(Connection::socket))?;
+        poller.flush(connections.iter_mut().map(LoadConnection::socket))?;
         for index in poller.wait(EPOLL_TIMEOUT_MIN)? {
             connections[index].receive(&mut |_| ())?;
             is_established[index] = true;
@@ -139,7 +139,7 @@ fn wait_for_handshakes(connections: &mut [UnaryConnection]) -> io::Result<()> {
 /// # Errors
 ///
 /// Returns an error if a connection breaks or cannot be polled.
-pub fn run_on_connections<C: Connection>(
+pub fn run_on_connections<C: LoadConnection>(
     connections: Vec<C>,
     plan: &Plan,
     progress: ProgressCallback<'_>,
@@ -163,7 +163,7 @@ struct Run<'a, C> {
     start: Instant,
 }
 
-impl<C: Connection> Run<'_, C> {
+impl<C: LoadConnection> Run<'_, C> {
     fn run_to_end(mut self, progress: ProgressCallback<'_>) -> io::Result<Summary> {
         let end = self.start + self.plan.duration;
         while Instant::now() < end && !self.has_sent_all() && self.keeps_up() {
@@ -211,7 +211,7 @@ impl<C: Connection> Run<'_, C> {
     }
 
     fn in_flight(&self) -> usize {
-        self.connections.iter().map(Connection::in_flight).sum()
+        self.connections.iter().map(LoadConnection::in_flight).sum()
     }
 
     fn send_due(&mut self) {
@@ -270,7 +270,7 @@ impl<C: Connection> Run<'_, C> {
     fn poll_once(&mut self, deadline: Instant) -> io::Result<()> {
         let limit = deadline.saturating_duration_since(Instant::now()).min(EPOLL_TIMEOUT_MIN);
         let latencies = &mut self.latencies;
-        self.poller.flush(self.connections.iter_mut().map(Connection::socket))?;
+        self.poller.flush(self.connections.iter_mut().map(LoadConnection::socket))?;
         for index in self.poller.wait(limit)? {
             let now = Instant::now();
             self.connections[index].receive(&mut |due| latencies.add(now.saturating_duration_since(due)))?;

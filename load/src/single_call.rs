@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::http2::{Http2Connection, TrailerChecker, frame_header, kind};
+use super::http2::{Http2ClientConnection, TrailerChecker, frame_header, kind};
 use super::socket::{Target, flush_and_wait};
 use super::workload::{first_header_block, token_header};
 
@@ -19,7 +19,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns an error if the connection fails, if the status is not OK, or if no response arrives within 30
 /// seconds.
 pub fn call_once(target: &Target, path: &str, message: &[u8]) -> io::Result<()> {
-    let mut http2 = Http2Connection::open(target)?;
+    let mut http2 = Http2ClientConnection::open(target)?;
     let block = [first_header_block(path), token_header(target.token.as_deref())].concat();
     let output = &mut http2.socket.output;
     output.extend_from_slice(&frame_header(block.len(), kind::HEADERS, kind::END_HEADERS, 1));

@@ -4,7 +4,7 @@
 //!
 //! `cargo run --release -p kontiki-net --example h2_echo -- 127.0.0.1:9000`
 
-use net::grpc::{CallId, Config, Event, Lookup, MethodId, MethodKind, Server, Status};
+use net::grpc::{CallHandle, Config, Event, Lookup, MethodId, MethodKind, Server, Status};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -84,7 +84,7 @@ fn handle(server: &mut Server, now: Instant, input: &mut &[u8]) -> Result<(), ne
     Ok(())
 }
 
-fn finish(server: &mut Server, call: CallId) {
+fn finish(server: &mut Server, call: CallHandle) {
     server.finish(call, &Status::OK);
 }
 

@@ -1,10 +1,10 @@
-//! A minimal blocking HTTP/2 server around [`net::h2::Connection`] that responds to every complete request
+//! A minimal blocking HTTP/2 server around [`net::h2::Http2Connection`] that responds to every complete request
 //! with a short body. It is not part of the product. It exists for the h2spec cases that wait for a response
 //! body, which the gRPC server does not send for h2spec's non-gRPC HTTP requests.
 //!
 //! `cargo run --release -p kontiki-net --example h2_plain -- 127.0.0.1:9000`
 
-use net::h2::{Config, Connection, ConnectionError, Event, StreamKey};
+use net::h2::{Config, ConnectionError, Event, Http2Connection, StreamKey};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ fn main() -> std::io::Result<()> {
 }
 
 fn serve(mut socket: TcpStream) -> std::io::Result<()> {
-    let mut http = Connection::new(Config::default(), Instant::now());
+    let mut http = Http2Connection::new(Config::default(), Instant::now());
     let mut buffer = vec![0; 64 << 10];
     let mut filled = 0;
     loop {
@@ -45,7 +45,7 @@ fn serve(mut socket: TcpStream) -> std::io::Result<()> {
     }
 }
 
-fn handle_input(http: &mut Connection, input: &mut &[u8]) -> Result<(), ConnectionError> {
+fn handle_input(http: &mut Http2Connection, input: &mut &[u8]) -> Result<(), ConnectionError> {
     while let Some(event) = http.poll_event(Instant::now(), input)? {
         match event {
             Event::Headers { stream, end_stream: true } | Event::Data { stream, end_stream: true, .. } => {
@@ -57,7 +57,7 @@ fn handle_input(http: &mut Connection, input: &mut &[u8]) -> Result<(), Connecti
     Ok(())
 }
 
-fn respond(http: &mut Connection, stream: StreamKey) {
+fn respond(http: &mut Http2Connection, stream: StreamKey) {
     http.send_headers(stream, &[(":status", b"200"), ("content-type", b"text/plain")]);
     http.send_data(stream, |out| out.extend_from_slice(b"kontiki"));
     http.finish(stream, &[("x-end", b"1")]);

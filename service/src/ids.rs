@@ -37,7 +37,7 @@ pub struct ConnId(pub(crate) Key);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CallKey {
     pub conn: ConnId,
-    pub call: grpc::CallId,
+    pub call: grpc::CallHandle,
 }
 
 impl CallKey {
@@ -49,7 +49,7 @@ impl CallKey {
 
     /// Reverses [`CallKey::map_key`].
     pub(crate) fn from_map_key((conn, call): (u64, u64)) -> CallKey {
-        CallKey { conn: ConnId(Key::from_u64(conn)), call: grpc::CallId::from_u64(call) }
+        CallKey { conn: ConnId(Key::from_u64(conn)), call: grpc::CallHandle::from_u64(call) }
     }
 }
 

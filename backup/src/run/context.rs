@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::member::{Member, within};
 use super::monitor::Monitor;
 use super::session::POLL_INTERVAL;
-use super::stop::{Coverage, FAILURE_TIMEOUT, Stop};
+use super::stop::{Coverage, FAILURE_TIMEOUT, StopRequest};
 use super::{ReadTls, RunOptions};
 use crate::catalog::SegmentName;
 use crate::error::{Error, is_about_a_certificate};
@@ -45,7 +45,7 @@ pub(super) struct Context<'a> {
     pub options: RunOptions,
     pub monitor: Monitor<'a>,
     pub read_back: ReadBack<'a>,
-    pub stop: Stop,
+    pub stop: StopRequest,
     /// The coverage at the last attempt to start, or at the end of the last chain.
     pub coverage: Cell<Coverage>,
     /// Whether this process has ever had a snapshot and written a segment.
@@ -71,7 +71,7 @@ impl<'a> Context<'a> {
             options,
             monitor,
             read_back: ReadBack::new(target),
-            stop: Stop::default(),
+            stop: StopRequest::default(),
             coverage: Cell::default(),
             has_started: Cell::new(false),
             foreign_end: Cell::new(None),

@@ -52,9 +52,9 @@ pub(super) fn spawn_watchdog(on_hang: fn()) -> io::Result<()> {
 
 /// The times of the signals so far. Only the first two matter.
 #[derive(Default)]
-pub(super) struct Stop(watch::Sender<[Option<Instant>; 2]>);
+pub(super) struct StopRequest(watch::Sender<[Option<Instant>; 2]>);
 
-impl Stop {
+impl StopRequest {
     pub(super) fn handle_signal(&self) {
         self.0.send_modify(|times| times[usize::from(times[0].is_some())] = Some(Instant::now()));
     }
@@ -159,7 +159,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn work_ends_a_fixed_time_after_the_first_signal_or_with_the_second() {
         for (signals, expected) in [(1, STOP_TIMEOUT), (2, Duration::ZERO)] {
-            let (stop, start) = (Stop::default(), Instant::now());
+            let (stop, start) = (StopRequest::default(), Instant::now());
             (0..signals).for_each(|_| stop.handle_signal());
             stop.deadline().await;
             assert_eq!(start.elapsed(), expected);

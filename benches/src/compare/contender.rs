@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use kontiki_tests::harness::certificates::CertificateAuthority;
 use kontiki_tests::harness::scratch::free_ports;
 use kontiki_tests::harness::server::{Binary, Server, Site, StartError};
-use load::{Connection, Plan, Summary, Target, UnaryConnection, Workload, run_on_connections};
+use load::{LoadConnection, Plan, Summary, Target, UnaryConnection, Workload, run_on_connections};
 
 use super::pipeline::Pipeline;
 use super::redis::{self, Resp};
@@ -271,7 +271,7 @@ fn is_initial_load(plan: &Plan) -> bool {
     plan.requests.is_some_and(|requests| requests >= keys)
 }
 
-fn prepare_run<C: Connection + 'static>(
+fn prepare_run<C: LoadConnection + 'static>(
     plan: Plan,
     open: impl Fn() -> io::Result<C>,
 ) -> io::Result<PreparedRun<'static>> {

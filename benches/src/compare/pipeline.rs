@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
-use load::{Connection, KEY_LEN, Socket, Target, flush_and_wait, key_bytes};
+use load::{KEY_LEN, LoadConnection, Socket, Target, flush_and_wait, key_bytes};
 
 const READ_BUFFER_LEN: usize = 256 << 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +62,7 @@ impl<C: Codec> Pipeline<C> {
     }
 }
 
-impl<C: Codec> Connection for Pipeline<C> {
+impl<C: Codec> LoadConnection for Pipeline<C> {
     fn socket(&mut self) -> &mut Socket {
         &mut self.socket
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use load::{
-    Frame, Http2Connection, INDEXED_HEADER_BLOCK, Target, TrailerChecker, WINDOW_DEFAULT,
+    Frame, Http2ClientConnection, INDEXED_HEADER_BLOCK, Target, TrailerChecker, WINDOW_DEFAULT,
     WINDOW_UPDATE_THRESHOLD, first_header_block, flush_and_wait, frame_header, header_block_for_path, kind,
 };
 
@@ -16,7 +16,7 @@ const PREFIX_LEN: usize = 5;
 
 /// A connection that carries many concurrent gRPC calls.
 pub(super) struct GrpcConnection {
-    http2: Http2Connection,
+    http2: Http2ClientConnection,
     /// The method of the first call. Its path is in the server's HPACK table, so calls of this method have
     /// the shortest headers.
     path: &'static str,
@@ -45,7 +45,7 @@ impl GrpcConnection {
     /// Connects to `target`. The first call must use the method at `path`.
     pub(super) fn open(target: &Target, path: &'static str) -> io::Result<GrpcConnection> {
         Ok(GrpcConnection {
-            http2: Http2Connection::open(target)?,
+            http2: Http2ClientConnection::open(target)?,
             path,
             next_stream: 1,
             open: HashMap::default(),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use load::{
-    Connection, DRAIN_TIMEOUT, KEY_LEN, Latencies, Method, Summary, Target, UnaryConnection, Workload,
+    DRAIN_TIMEOUT, KEY_LEN, Latencies, LoadConnection, Method, Summary, Target, UnaryConnection, Workload,
     flush_and_wait,
 };
 use prost::Message;

@@ -68,9 +68,9 @@ impl AuthorizeTask {
         }
         match (Traversal { auth, view, principal, task: self, visited: 0, budget }).check_write(write) {
             Ok(()) => Ok(Progress::Done(Ok(()))),
-            Err(Stop::Denied(error)) => Ok(Progress::Done(Err(error))),
-            Err(Stop::Missed(miss)) => Err(miss),
-            Err(Stop::OutOfBudget) => Ok(Progress::More),
+            Err(CheckInterruption::Denied(error)) => Ok(Progress::Done(Err(error))),
+            Err(CheckInterruption::Missed(miss)) => Err(miss),
+            Err(CheckInterruption::OutOfBudget) => Ok(Progress::More),
         }
     }
 }
@@ -150,7 +150,7 @@ impl<'a, 'v, R: ReadPages> Authorizer<'a, 'v, R> {
     fn run(
         &self,
         units: &mut u32,
-        check: impl Fn(&mut Traversal<'_, 'v, R>) -> Result<(), Stop>,
+        check: impl Fn(&mut Traversal<'_, 'v, R>) -> Result<(), CheckInterruption>,
     ) -> AuthzResult {
         let (auth, view, principal) = (self.auth, self.view, self.principal);
         let task = &mut AuthorizeTask::default();
@@ -160,16 +160,16 @@ impl<'a, 'v, R: ReadPages> Authorizer<'a, 'v, R> {
             *units = units.saturating_add(u32::MAX - budget.0);
             match outcome {
                 Ok(()) => return Ok(Ok(())),
-                Err(Stop::Denied(error)) => return Ok(Err(error)),
-                Err(Stop::Missed(miss)) => return Err(miss),
-                Err(Stop::OutOfBudget) => {}
+                Err(CheckInterruption::Denied(error)) => return Ok(Err(error)),
+                Err(CheckInterruption::Missed(miss)) => return Err(miss),
+                Err(CheckInterruption::OutOfBudget) => {}
             }
         }
     }
 }
 
 /// The reason why a traversal ended before all checks had passed.
-enum Stop {
+enum CheckInterruption {
     Denied(ApiError),
     Missed(CacheMiss),
     OutOfBudget,
@@ -187,14 +187,14 @@ struct Traversal<'a, 'v, R> {
 }
 
 impl<R: ReadPages> Traversal<'_, '_, R> {
-    fn check_write(&mut self, write: &Write<'_>) -> Result<(), Stop> {
+    fn check_write(&mut self, write: &Write<'_>) -> Result<(), CheckInterruption> {
         match write {
             Write::Put(put) => self.check_put(put),
             Write::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
             Write::Txn(txn) => self.check_txn(txn, 0),
             Write::Alarm(alarm) if alarm.action == AlarmAction::Get => self.check_authenticated(),
             Write::Compact(_) | Write::Alarm(_) | Write::LeaseCheckpoint(_) => {
-                self.auth.check_admin(self.principal).map_err(Stop::Denied)
+                self.auth.check_admin(self.principal).map_err(CheckInterruption::Denied)
             }
             Write::LeaseGrant(_) => self.check_authenticated(),
             // As in etcd, this needs no user if the lease has no keys. Only `check_credentials` requires one.
@@ -204,11 +204,11 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
         }
     }
 
-    fn check_authenticated(&self) -> Result<(), Stop> {
-        self.auth.check_authenticated(self.principal).map_err(Stop::Denied)
+    fn check_authenticated(&self) -> Result<(), CheckInterruption> {
+        self.auth.check_authenticated(self.principal).map_err(CheckInterruption::Denied)
     }
 
-    fn check_txn(&mut self, txn: &Txn<'_>, depth: usize) -> Result<(), Stop> {
+    fn check_txn(&mut self, txn: &Txn<'_>, depth: usize) -> Result<(), CheckInterruption> {
         if self.task.positions.len() == depth {
             self.task.positions.push(0);
         }
@@ -226,7 +226,7 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
         Ok(())
     }
 
-    fn check_op(&mut self, op: &Op<'_>, depth: usize) -> Result<(), Stop> {
+    fn check_op(&mut self, op: &Op<'_>, depth: usize) -> Result<(), CheckInterruption> {
         match op {
             Op::Unset => Ok(()),
             Op::Range(range) => self.check_keys(Access::Read, range.keys),
@@ -236,7 +236,7 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
         }
     }
 
-    fn check_put(&mut self, put: &Put<'_>) -> Result<(), Stop> {
+    fn check_put(&mut self, put: &Put<'_>) -> Result<(), CheckInterruption> {
         let keys = KeyRange::new(put.key, &[]);
         self.check_keys(Access::Write, keys)?;
         if put.lease != LeaseId::NONE {
@@ -247,16 +247,16 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
         if put.prev_kv { self.check_keys(Access::Read, keys) } else { Ok(()) }
     }
 
-    fn check_delete(&mut self, keys: KeyRange<'_>, prev_kv: bool) -> Result<(), Stop> {
+    fn check_delete(&mut self, keys: KeyRange<'_>, prev_kv: bool) -> Result<(), CheckInterruption> {
         self.check_keys(Access::Write, keys)?;
         if prev_kv { self.check_keys(Access::Read, keys) } else { Ok(()) }
     }
 
-    fn check_keys(&mut self, access: Access, keys: KeyRange<'_>) -> Result<(), Stop> {
+    fn check_keys(&mut self, access: Access, keys: KeyRange<'_>) -> Result<(), CheckInterruption> {
         self.visited += 1;
         if self.visited > self.task.passed {
             self.spend()?;
-            self.auth.check(self.principal, access, keys).map_err(Stop::Denied)?;
+            self.auth.check(self.principal, access, keys).map_err(CheckInterruption::Denied)?;
             self.task.passed = self.visited;
         }
         Ok(())
@@ -266,17 +266,20 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
     ///
     /// The permission that covers one key also covers all later keys up to the end of its range, so those are
     /// skipped. The work therefore depends on the number of permissions, and not on the size of the lease.
-    fn check_lease_keys(&mut self, access: Access, id: LeaseId) -> Result<(), Stop> {
+    fn check_lease_keys(&mut self, access: Access, id: LeaseId) -> Result<(), CheckInterruption> {
         if self.auth.is_root(self.principal) || self.task.passed_leases.contains(&id) {
             return Ok(());
         }
         loop {
             self.spend()?;
-            let next = first_lease_key(self.view, id, &self.task.next_lease_key).map_err(Stop::Missed)?;
+            let next = first_lease_key(self.view, id, &self.task.next_lease_key)
+                .map_err(CheckInterruption::Missed)?;
             let Some(key) = next else { break };
             self.budget.pay(LEASE_KEY_UNITS);
             self.budget.charge(key.len());
-            self.auth.check(self.principal, access, KeyRange::new(&key, &[])).map_err(Stop::Denied)?;
+            self.auth
+                .check(self.principal, access, KeyRange::new(&key, &[]))
+                .map_err(CheckInterruption::Denied)?;
             self.task.next_lease_key = match self.auth.granted_end(self.principal, access, &key) {
                 RangeEnd::Single => [&key[..], &[0]].concat(),
                 RangeEnd::Before(bound) => bound.to_vec(),
@@ -288,8 +291,8 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
         Ok(())
     }
 
-    fn spend(&mut self) -> Result<(), Stop> {
-        if self.budget.spend() { Ok(()) } else { Err(Stop::OutOfBudget) }
+    fn spend(&mut self) -> Result<(), CheckInterruption> {
+        if self.budget.spend() { Ok(()) } else { Err(CheckInterruption::OutOfBudget) }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use net::grpc::{CallId, Code, Config, Event, Server, Status};
+use net::grpc::{CallHandle, Code, Config, Event, Server, Status};
 use net::h2;
 use net::h2::frame::Frame;
 use service::route::lookup;
@@ -34,7 +34,7 @@ const STREAMED_RESPONSE_BYTES: u64 = 100_000;
 /// unconsumed.
 pub fn target(data: &[u8]) {
     let Some((&options, bytes)) = data.split_first() else { return };
-    let mut connection = Connection::new(options);
+    let mut connection = FuzzedConnection::new(options);
     if options & 0x10 != 0 && connection.feed(&client_preface()).is_err() {
         return;
     }
@@ -49,23 +49,23 @@ pub fn target(data: &[u8]) {
     let _ = connection.feed(&[]);
 }
 
-struct Connection {
+struct FuzzedConnection {
     server: Server,
     now: Instant,
     unread: Vec<u8>,
     responds: bool,
     flushes: bool,
     /// The calls that still need a response, each with the length of its request.
-    calls: Vec<(CallId, usize)>,
+    calls: Vec<(CallHandle, usize)>,
     /// The streamed responses in progress, each with the number of bytes left to send.
-    streamed: Vec<(CallId, u64)>,
+    streamed: Vec<(CallHandle, u64)>,
 }
 
-impl Connection {
-    fn new(options: u8) -> Connection {
+impl FuzzedConnection {
+    fn new(options: u8) -> FuzzedConnection {
         let config = Config { http: h2::Config::default(), message_len_max: MESSAGE_LEN_MAX, route: lookup };
         let now = Instant::now();
-        Connection {
+        FuzzedConnection {
             server: Server::new(config, now),
             now,
             unread: Vec::new(),

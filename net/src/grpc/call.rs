@@ -16,16 +16,16 @@ use crate::buffer;
 use crate::h2::abuse::{
     FREE_SLOT_COST_BYTES, MESSAGE_PROGRESS_BYTES_MIN, STREAM_COST_BYTES, WARM_SLOT_COUNT_MAX,
 };
-use crate::h2::{Connection, StreamKey};
+use crate::h2::{Http2Connection, StreamKey};
 use crate::usage::{CallOrigin, ClientInfo, Traffic};
 use std::rc::Rc;
 use std::time::Instant;
 
 /// Identifies a call on one connection. An ID is never reused for another call on that connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CallId(pub(super) StreamKey);
+pub struct CallHandle(pub(super) StreamKey);
 
-impl CallId {
+impl CallHandle {
     /// Converts the ID to an integer, so that it can accompany a request through the engine.
     pub fn to_u64(self) -> u64 {
         u64::from(self.0.slot) << 32 | u64::from(self.0.id)
@@ -33,8 +33,8 @@ impl CallId {
 
     /// Reverses [`Self::to_u64`]. An arbitrary number yields an ID that refers to no call, or to an unrelated
     /// one.
-    pub const fn from_u64(number: u64) -> CallId {
-        CallId(StreamKey { slot: (number >> 32) as u32, id: number as u32 })
+    pub const fn from_u64(number: u64) -> CallHandle {
+        CallHandle(StreamKey { slot: (number >> 32) as u32, id: number as u32 })
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) enum CallPhase {
 /// The state of one call. The next call in the same stream slot reuses its buffers.
 #[derive(Debug)]
 pub(super) struct Call {
-    pub(super) id: CallId,
+    pub(super) id: CallHandle,
     pub(super) phase: CallPhase,
     pub(super) method: MethodId,
     pub(super) kind: MethodKind,
@@ -97,7 +97,7 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn vacant(client: Rc<ClientInfo>) -> Call {
         Call {
-            id: CallId::from_u64(0),
+            id: CallHandle::from_u64(0),
             phase: CallPhase::Done,
             method: MethodId(0),
             kind: MethodKind::OneMessage,
@@ -124,7 +124,7 @@ impl Call {
     }
 
     /// Reinitializes the slot for a new call.
-    pub(super) fn restart(&mut self, id: CallId, half_closed: bool) {
+    pub(super) fn restart(&mut self, id: CallHandle, half_closed: bool) {
         debug_assert!(
             self.accounted_bytes == 0,
             "{} bytes of the previous call are still accounted",
@@ -143,7 +143,7 @@ impl Call {
         self.prefix = None;
     }
 
-    pub(super) fn is_live(&self, id: CallId) -> bool {
+    pub(super) fn is_live(&self, id: CallHandle) -> bool {
         self.id == id && self.phase != CallPhase::Done
     }
 
@@ -232,7 +232,7 @@ impl Call {
     }
 
     /// Updates the connection's memory accounting with the memory that the call holds now.
-    pub(super) fn account_memory(&mut self, http: &mut Connection) {
+    pub(super) fn account_memory(&mut self, http: &mut Http2Connection) {
         let spare = (self.inbox.capacity() - self.inbox.len()).saturating_sub(RETAINED_BYTES_MAX);
         let held = self.inbox.len() + spare + self.metadata.text.len() + self.charged_bytes;
         http.account_memory(held, self.accounted_bytes);
@@ -252,7 +252,7 @@ impl Call {
     }
 
     /// Frees the buffers of a finished call and removes them from the connection's memory accounting.
-    pub(super) fn release(&mut self, http: &mut Connection) {
+    pub(super) fn release(&mut self, http: &mut Http2Connection) {
         let retained = if self.id.0.slot() < WARM_SLOT_COUNT_MAX { RETAINED_BYTES_MAX } else { 0 };
         buffer::recycle(&mut self.inbox, retained);
         self.inbox_read = 0;
@@ -263,12 +263,12 @@ impl Call {
 }
 
 /// Returns the call with this ID, or `None` if it has ended.
-pub(super) fn live_call_mut(calls: &mut [Call], id: CallId) -> Option<&mut Call> {
+pub(super) fn live_call_mut(calls: &mut [Call], id: CallHandle) -> Option<&mut Call> {
     calls.get_mut(id.0.slot()).filter(|call| call.is_live(id))
 }
 
 /// Returns a shared reference to the call with this ID, or `None` if it has ended.
-pub(super) fn live_call(calls: &[Call], id: CallId) -> Option<&Call> {
+pub(super) fn live_call(calls: &[Call], id: CallHandle) -> Option<&Call> {
     calls.get(id.0.slot()).filter(|call| call.is_live(id))
 }
 
@@ -291,7 +291,7 @@ mod tests {
     fn each_slowdown_is_counted_once_at_the_next_response_or_at_the_end() {
         let (stats, mut call) = (CallStats::default(), Call::vacant(Rc::default()));
         stats.usage.enable(|_, _| None, 2);
-        call.restart(CallId::from_u64(1), false);
+        call.restart(CallHandle::from_u64(1), false);
         for slowed_by in [Some(Resource::Memory), None, Some(Resource::Memory)] {
             call.on_message(b"request", &stats);
             call.timings.slowed_by = slowed_by;

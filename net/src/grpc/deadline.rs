@@ -7,7 +7,7 @@
 //! dropped when it expires, or when stale entries outnumber live calls and the heap is swept. Insertion is
 //! O(1) in practice, because later calls usually have later deadlines.
 
-use super::call::CallId;
+use super::call::CallHandle;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Instant;
@@ -23,22 +23,22 @@ impl Deadlines {
     pub(super) fn add(
         &mut self,
         at: Instant,
-        call: CallId,
+        call: CallHandle,
         live_count: usize,
-        live: impl Fn(CallId) -> bool,
+        live: impl Fn(CallHandle) -> bool,
     ) {
         if self.heap.len() > 2 * live_count + SWEEP_COUNT_MIN {
-            self.heap.retain(|Reverse((_, id))| live(CallId::from_u64(*id)));
+            self.heap.retain(|Reverse((_, id))| live(CallHandle::from_u64(*id)));
         }
         self.heap.push(Reverse((at, call.to_u64())));
     }
 
     /// Removes and returns a call whose deadline has passed. The call may already have ended.
-    pub(super) fn poll_due(&mut self, now: Instant) -> Option<CallId> {
+    pub(super) fn poll_due(&mut self, now: Instant) -> Option<CallHandle> {
         if self.next()? > now {
             return None;
         }
-        self.heap.pop().map(|Reverse((_, id))| CallId::from_u64(id))
+        self.heap.pop().map(|Reverse((_, id))| CallHandle::from_u64(id))
     }
 
     /// Returns the earliest deadline.
@@ -60,14 +60,14 @@ mod tests {
         let start = Instant::now();
         let mut deadlines = Deadlines::default();
         for n in 0..10_000u64 {
-            deadlines.add(start + Duration::from_millis(n), CallId::from_u64(n), 10, |call| {
+            deadlines.add(start + Duration::from_millis(n), CallHandle::from_u64(n), 10, |call| {
                 call.to_u64() % 1000 == 0
             });
             assert!(deadlines.heap.len() <= 2 * 10 + SWEEP_COUNT_MIN + 1);
         }
         let due = |deadlines: &mut Deadlines, ms| deadlines.poll_due(start + Duration::from_millis(ms));
-        assert_eq!(due(&mut deadlines, 1000), Some(CallId::from_u64(0)));
-        assert_eq!(due(&mut deadlines, 1000), Some(CallId::from_u64(1000)));
+        assert_eq!(due(&mut deadlines, 1000), Some(CallHandle::from_u64(0)));
+        assert_eq!(due(&mut deadlines, 1000), Some(CallHandle::from_u64(1000)));
         assert_eq!(due(&mut deadlines, 1000), None);
         assert_eq!(deadlines.next(), Some(start + Duration::from_millis(2000)));
     }

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll, Waker};
 
-use super::call::CallId;
-use crate::h2::Connection;
+use super::call::CallHandle;
+use crate::h2::Http2Connection;
 use crate::h2::abuse::MESSAGE_PROGRESS_BYTES_MIN;
 use crate::hpack::{FieldList, FieldName};
 
@@ -16,7 +16,7 @@ use crate::hpack::{FieldList, FieldName};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpRequest {
     /// Identifies the stream on which to respond.
-    pub call: CallId,
+    pub call: CallHandle,
     /// The request method, such as `GET`.
     pub method: String,
     /// The path and the query string.
@@ -38,7 +38,7 @@ pub struct HttpRequest {
 impl HttpRequest {
     /// Builds a request from its headers. Returns `None` for a gRPC call, which is recognized by its content
     /// type as in etcd's `grpcHandlerFunc`.
-    pub(super) fn from_headers(call: CallId, fields: &FieldList) -> Option<HttpRequest> {
+    pub(super) fn from_headers(call: CallHandle, fields: &FieldList) -> Option<HttpRequest> {
         let is_grpc = |value: &[u8]| value.windows(GRPC.len()).any(|part| part == GRPC);
         if fields.iter().any(|(name, value)| name == FieldName::ContentType && is_grpc(value)) {
             return None;
@@ -104,7 +104,7 @@ impl HttpRequest {
 pub(super) struct HttpRequests {
     pending: BTreeMap<u64, PendingRequest>,
     /// The complete requests that the caller has not taken. Some of them may have been reset.
-    complete: VecDeque<CallId>,
+    complete: VecDeque<CallHandle>,
 }
 
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl Drop for PendingRequest {
 
 impl HttpRequests {
     /// Adds a request whose headers have arrived. `is_complete` is true if it has no body.
-    pub(super) fn begin(&mut self, request: HttpRequest, is_complete: bool, http: &mut Connection) {
+    pub(super) fn begin(&mut self, request: HttpRequest, is_complete: bool, http: &mut Http2Connection) {
         let (call, accounted_bytes) = (request.call, request.header_bytes());
         http.account_memory(accounted_bytes, 0);
         let request = Some(request);
@@ -155,11 +155,11 @@ impl HttpRequests {
     /// treated as complete so that the caller can reject it.
     pub(super) fn on_data(
         &mut self,
-        call: CallId,
+        call: CallHandle,
         payload: &[u8],
         is_end: bool,
         len_max: usize,
-        http: &mut Connection,
+        http: &mut Http2Connection,
     ) {
         let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return };
         let Some(request) = pending.request.as_mut().filter(|_| !pending.is_complete) else { return };
@@ -175,18 +175,18 @@ impl HttpRequests {
     }
 
     /// Returns the memory that is accounted for a request in bytes, or `None` if it has ended.
-    pub(super) fn memory_bytes(&self, call: CallId) -> Option<usize> {
+    pub(super) fn memory_bytes(&self, call: CallHandle) -> Option<usize> {
         self.pending.get(&call.to_u64()).map(|pending| pending.accounted_bytes)
     }
 
     /// Returns whether the body of a request has not ended.
-    pub(super) fn is_incomplete(&self, call: CallId) -> bool {
+    pub(super) fn is_incomplete(&self, call: CallHandle) -> bool {
         self.pending.get(&call.to_u64()).is_some_and(|pending| !pending.is_complete)
     }
 
     /// Returns whether the body of a request has made progress since the previous call of this method, or
     /// `None` if no more of it is expected.
-    pub(super) fn take_progress(&mut self, call: CallId) -> Option<bool> {
+    pub(super) fn take_progress(&mut self, call: CallHandle) -> Option<bool> {
         let pending = self.pending.get_mut(&call.to_u64()).filter(|pending| !pending.is_complete)?;
         let len = pending.request.as_ref()?.body.len();
         let before = std::mem::replace(&mut pending.checked_len, len);
@@ -194,7 +194,7 @@ impl HttpRequests {
     }
 
     /// Takes the next complete request. From now on, the caller accounts for its body.
-    pub(super) fn poll(&mut self, http: &mut Connection) -> Option<HttpRequest> {
+    pub(super) fn poll(&mut self, http: &mut Http2Connection) -> Option<HttpRequest> {
         loop {
             let call = self.complete.pop_front()?;
             let Some(pending) = self.pending.get_mut(&call.to_u64()) else { continue };
@@ -206,7 +206,7 @@ impl HttpRequests {
     }
 
     /// Sends a part of a response, and asks for a turn for the next one.
-    pub(super) fn send(&mut self, call: CallId, part: &[u8], http: &mut Connection) {
+    pub(super) fn send(&mut self, call: CallHandle, part: &[u8], http: &mut Http2Connection) {
         let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return };
         http.send_data(call.0, |out| out.extend_from_slice(part));
         pending.is_writable = http.send_capacity(call.0) > 0;
@@ -216,7 +216,7 @@ impl HttpRequests {
     }
 
     /// Lets the task of a request send the next part of its response.
-    pub(super) fn on_turn(&mut self, call: CallId) {
+    pub(super) fn on_turn(&mut self, call: CallHandle) {
         let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return };
         pending.is_writable = true;
         if let Some(task) = pending.task.take() {
@@ -225,14 +225,14 @@ impl HttpRequests {
     }
 
     /// See [`Server::poll_http_writable`](super::Server::poll_http_writable).
-    pub(super) fn poll_writable(&mut self, call: CallId, context: &mut Context<'_>) -> Poll<bool> {
+    pub(super) fn poll_writable(&mut self, call: CallHandle, context: &mut Context<'_>) -> Poll<bool> {
         let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return Poll::Ready(false) };
         pending.task = Some(context.waker().clone());
         if pending.is_writable { Poll::Ready(true) } else { Poll::Pending }
     }
 
     /// Removes a request, releases the memory accounted for it, and wakes its task.
-    pub(super) fn end(&mut self, call: CallId, http: &mut Connection) {
+    pub(super) fn end(&mut self, call: CallHandle, http: &mut Http2Connection) {
         if let Some(pending) = self.pending.remove(&call.to_u64()) {
             http.account_memory(0, pending.accounted_bytes);
         }

@@ -22,7 +22,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
-use super::call::{Call, CallId, CallPhase};
+use super::call::{Call, CallHandle, CallPhase};
 use super::frame::{self, PREFIX_LEN};
 use super::metadata::{Metadata, MethodId, MethodKind};
 use super::server::{DEADLINE_TEXT, Event};
@@ -35,7 +35,7 @@ use crate::usage::CallOrigin;
 pub const UNREAD_BYTES_MAX: usize = 64 << 10;
 
 /// The ID that every local call has within its [`LocalServer`].
-pub const LOCAL_CALL_ID: CallId = CallId::from_u64(1);
+pub const LOCAL_CALL_ID: CallHandle = CallHandle::from_u64(1);
 
 /// Estimated memory of a queued message in addition to its contents, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
@@ -545,7 +545,7 @@ impl LocalServer {
     }
 
     /// Returns the call once if it was aborted. It is then not reported as [`Event::Cancelled`].
-    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+    pub fn poll_cancelled(&mut self) -> Option<CallHandle> {
         std::mem::take(&mut self.is_cancel_pending).then_some(self.call.id)
     }
 
@@ -699,13 +699,13 @@ impl LocalServer {
     }
 
     /// Returns the call if it has asked to send and may do so.
-    pub fn peek_writable(&self) -> Option<CallId> {
+    pub fn peek_writable(&self) -> Option<CallHandle> {
         (self.wants_writable && !self.is_delayed && self.queued() < UNREAD_BYTES_MAX).then_some(self.call.id)
     }
 
     /// Works like [`Self::peek_writable`], but only once for each request. Also returns the number of bytes that the call
     /// should send.
-    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+    pub fn poll_writable(&mut self) -> Option<(CallHandle, usize)> {
         let call = self.peek_writable()?;
         self.wants_writable = false;
         Some((call, UNREAD_BYTES_MAX - self.queued()))

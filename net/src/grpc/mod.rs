@@ -17,7 +17,7 @@
 //! 1. Read from the socket into the free part of the buffer. Let `input` be all unprocessed bytes.
 //! 2. Call [`Server::poll_event`] until it returns `None`, and handle each event. An event borrows from
 //!    `input` and from the server, so copy anything that is needed later, or encode it into a proposal. After
-//!    dropping the event, respond by its [`CallId`], either immediately or in a later iteration.
+//!    dropping the event, respond by its [`CallHandle`], either immediately or in a later iteration.
 //! 3. Write responses, including those that completed elsewhere in the meantime. Then call
 //!    [`Server::poll_writable`] until it returns `None`, to send queued data and continue large responses (see
 //!    [`Server::begin_message`] and [`Server::want_writable`]).
@@ -81,7 +81,7 @@ pub mod server;
 pub mod stats;
 pub mod status;
 
-pub use call::CallId;
+pub use call::CallHandle;
 pub use http::HttpRequest;
 pub use local::LocalCall;
 pub use metadata::{Lookup, Metadata, MethodId, MethodKind, Route};

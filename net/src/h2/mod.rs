@@ -1,6 +1,6 @@
 //! The server side of one HTTP/2 connection (RFC 9113), as a sans-IO state machine.
 //!
-//! [`Connection`] parses received bytes into events that borrow from those bytes, and collects outgoing
+//! [`Http2Connection`] parses received bytes into events that borrow from those bytes, and collects outgoing
 //! frames in one output buffer. It handles frames, streams, flow control and resource limits. It knows
 //! nothing about gRPC, which [`crate::grpc`] implements on top of it.
 //!
@@ -16,12 +16,12 @@
 //!
 //! In each iteration of its event loop, the caller does the following:
 //!
-//! 1. Call [`Connection::poll_event`] until it returns `None`. It consumes complete frames and leaves a
+//! 1. Call [`Http2Connection::poll_event`] until it returns `None`. It consumes complete frames and leaves a
 //!    trailing incomplete frame in the input, so the read buffer must hold at least [`INPUT_LEN_MIN`] bytes.
-//! 2. Write responses. This is allowed at any time. Then call [`Connection::poll_writable`] until it returns `None`.
-//! 3. Send [`Connection::output`] to the socket, and pass the number of bytes written to
-//!    [`Connection::consume_output`].
-//! 4. Call [`Connection::handle_timeout`] if [`Connection::next_timeout`] has passed.
+//! 2. Write responses. This is allowed at any time. Then call [`Http2Connection::poll_writable`] until it returns `None`.
+//! 3. Send [`Http2Connection::output`] to the socket, and pass the number of bytes written to
+//!    [`Http2Connection::consume_output`].
+//! 4. Call [`Http2Connection::handle_timeout`] if [`Http2Connection::next_timeout`] has passed.
 
 pub mod abuse;
 mod cancellations;
@@ -36,7 +36,7 @@ pub mod settings;
 pub mod stream;
 
 pub(crate) use connection::BYTES_PER_UNIT;
-pub use connection::{Config, Connection, Event};
+pub use connection::{Config, Event, Http2Connection};
 pub use error::{ConnectionError, Reason};
 pub use send::TURN_BYTES;
 pub use stream::StreamKey;

@@ -287,7 +287,7 @@ impl Sender {
         }
     }
 
-    /// See [`Connection::blocked_position`](super::Connection::blocked_position).
+    /// See [`Http2Connection::blocked_position`](super::Http2Connection::blocked_position).
     pub(super) fn blocked_position(&self, streams: &mut Streams, key: StreamKey) -> Option<u64> {
         let stream = streams.get_mut(key)?;
         if stream.send_window.available() == 0 {

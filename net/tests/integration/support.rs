@@ -8,7 +8,7 @@
 //! - `Big` responds with the number of bytes given in its request.
 //! - `Chat` is a bidirectional stream that echoes each message.
 
-use net::grpc::{CallId, Config, Event, Lookup, MethodId, MethodKind, Server, Status};
+use net::grpc::{CallHandle, Config, Event, Lookup, MethodId, MethodKind, Server, Status};
 use net::h2::{self, ConnectionError};
 use std::time::{Duration, Instant};
 use test_client::frame::{self, Frame};
@@ -22,9 +22,9 @@ pub(crate) struct Client {
     pub error: Option<ConnectionError>,
     /// The concatenated payloads of all DATA frames received.
     pub body: Vec<u8>,
-    pub calls: Vec<CallId>,
+    pub calls: Vec<CallHandle>,
     /// The `Big` calls in progress, each with the number of bytes still to push.
-    pub big: Vec<(CallId, u64)>,
+    pub big: Vec<(CallHandle, u64)>,
     encoder: Encoder,
     decoder: Decoder,
     unread: Vec<u8>,
@@ -120,7 +120,7 @@ impl Client {
 
     /// Polls and handles events without consuming the output.
     pub(crate) fn poll(&mut self, input: &mut &[u8]) {
-        let mut responses: Vec<(CallId, Response)> = Vec::new();
+        let mut responses: Vec<(CallHandle, Response)> = Vec::new();
         loop {
             match self.server.poll_event(self.now, input) {
                 Ok(None) => break,
@@ -206,10 +206,10 @@ enum Response {
 fn on_event(
     event: Event<'_>,
     lines: &mut Vec<String>,
-    calls: &mut Vec<CallId>,
-    responses: &mut Vec<(CallId, Response)>,
+    calls: &mut Vec<CallHandle>,
+    responses: &mut Vec<(CallHandle, Response)>,
 ) {
-    let number = |call: CallId| call.to_u64() & 0xffff_ffff;
+    let number = |call: CallHandle| call.to_u64() & 0xffff_ffff;
     match event {
         Event::Request { call, method, message, .. } => {
             lines.push(format!("! request {} {}", number(call), brief(message)));

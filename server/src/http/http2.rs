@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::task::{Poll, ready};
 use std::time::Instant;
 
-use net::grpc::{CallId, HttpRequest};
+use net::grpc::{CallHandle, HttpRequest};
 use service::http::body::ResponseBody;
 use service::http::endpoints::{Port, Response};
 use service::http::serve;
@@ -50,7 +50,7 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
 struct Stream<'a, S> {
     context: &'a ThreadContext<S>,
     conn: ConnId,
-    call: CallId,
+    call: CallHandle,
 }
 
 impl<S> Stream<'_, S> {
@@ -76,7 +76,7 @@ impl<S> Stream<'_, S> {
 }
 
 /// Sends the status and the headers of `head`. `len` is the length of the body, if that is known.
-fn begin_response(http: &mut HttpConnection<'_>, call: CallId, head: &Response, len: Option<usize>) {
+fn begin_response(http: &mut HttpConnection<'_>, call: CallHandle, head: &Response, len: Option<usize>) {
     let (len, date) = (len.map(|len| len.to_string()), http_date());
     let headers = head.headers.iter().map(|(name, value)| (*name, value.as_bytes()));
     let len = len.iter().map(|len| ("content-length", len.as_bytes()));

@@ -46,7 +46,7 @@ impl LeaderCheck {
 
     /// Returns whether a call must end with `etcdserver: no leader` now. A call first completes the message
     /// that it is sending, because the client would otherwise see a reset instead of the status.
-    pub(crate) fn must_end(&self, call: grpc::CallId, server: &mut Transport) -> bool {
+    pub(crate) fn must_end(&self, call: grpc::CallHandle, server: &mut Transport) -> bool {
         self.is_leader_lost()
             && server.metadata(call).is_some_and(grpc::Metadata::requires_leader)
             && server.method(call).is_some_and(|method| ROUTES[usize::from(method.0)].kind != RpcKind::Unary)

@@ -18,7 +18,7 @@ use crate::authn::{Credentials, Identity};
 use crate::calls::leader_check::LeaderCheck;
 use crate::calls::table::{CallState, Calls, Wait};
 use crate::config::Config;
-use crate::connections::{Connection, Connections, Transport};
+use crate::connections::{Connections, ServedConnection, Transport};
 use crate::error::RpcError;
 use crate::forward::{
     CallHead, ForwardedCall, ForwardedIdentity, ForwardedResponse, Forwarder, ResponseBatch,
@@ -80,7 +80,7 @@ impl OpenCalls {
     /// Returns a connection to its table, releases its aborted calls, accounts its memory, and marks it
     /// dirty.
     #[inline]
-    pub(crate) fn restore(&mut self, conn: ConnId, mut connection: Box<Connection>) {
+    pub(crate) fn restore(&mut self, conn: ConnId, mut connection: Box<ServedConnection>) {
         while let Some(call) = connection.server.poll_cancelled() {
             self.release(CallKey { conn, call });
         }

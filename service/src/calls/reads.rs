@@ -22,7 +22,7 @@ use crate::connections::turn::{SYSTEM_CALL_BYTES, TURN_UNITS};
 use crate::ids::{CallKey, ClientId};
 use crate::limits::fair_queue::FairQueue;
 use crate::rpc::scan::{ScanKind, Slice};
-use crate::rpc::{Reply, Stop};
+use crate::rpc::{HandlerStop, Reply};
 
 /// Interval between checks for stalled responses.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -128,8 +128,10 @@ impl Reads {
                 self.start(call_key, client, scan, calls);
             }
             Ok(Slice::Done(reply)) => return Ok(calls.take(call_key).map(|_| reply)),
-            Err(Stop::Rejected(error)) => return Ok(calls.take(call_key).map(|_| Reply::Error(error))),
-            Err(Stop::Miss(miss)) => {
+            Err(HandlerStop::Rejected(error)) => {
+                return Ok(calls.take(call_key).map(|_| Reply::Error(error)));
+            }
+            Err(HandlerStop::Miss(miss)) => {
                 // The task that waits for a load pays for it.
                 budget.pay((SYSTEM_CALL_BYTES / BYTES_PER_UNIT) as u32);
                 calls.wait_for_load(call_key, client, |id| store.fetch(&miss, id))?;

@@ -25,7 +25,7 @@ use crate::calls::pins::{self, Pins};
 use crate::calls::response::{ResponseBody, StoreRecords, StreamedResponse};
 use crate::calls::table::{CallState, Calls};
 use crate::connections::turn::{Output, SYSTEM_CALL_BYTES, SendState, TURN_UNITS, Turn, TurnEnd};
-use crate::connections::{Connection, Transport};
+use crate::connections::{ServedConnection, Transport};
 use crate::ids::{CallKey, ClientId, ConnId};
 use crate::limits::fair_queue::FairQueue;
 use crate::rpc::encoder::Encoder;
@@ -64,7 +64,13 @@ struct Waiter {
 
 impl Queue {
     /// Adds a connection, unless it is in a queue already.
-    fn push(&mut self, client: ClientId, conn: ConnId, connection: &mut Connection, unsent_bytes: usize) {
+    fn push(
+        &mut self,
+        client: ClientId,
+        conn: ConnId,
+        connection: &mut ServedConnection,
+        unsent_bytes: usize,
+    ) {
         if connection.awaits_output_turn {
             return;
         }
@@ -278,7 +284,7 @@ impl Responder {
     fn fill_writable(
         &mut self,
         conn: ConnId,
-        connection: &mut Connection,
+        connection: &mut ServedConnection,
         granted_task: Option<Task>,
         open: &mut OpenCalls,
         store: &mut impl ReadStore,

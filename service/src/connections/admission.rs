@@ -18,7 +18,7 @@ use net::h2::abuse;
 use storage::sched::Wakeup;
 use storage::seeded;
 
-use super::connection::{Connection, Input, Table};
+use super::connection::{Input, ServedConnection, Table};
 use super::transport::Transport;
 use crate::config::Config;
 use crate::ids::{ClientId, ConnId};
@@ -154,12 +154,12 @@ impl Admission {
     }
 
     /// Makes a new connection one of its client.
-    pub(super) fn on_opened(&mut self, connection: &mut Connection) {
+    pub(super) fn on_opened(&mut self, connection: &mut ServedConnection) {
         connection.share.client = Some(self.clients.join(connection.owner()));
     }
 
     /// Releases the share of a closed connection.
-    pub(super) fn on_closed(&mut self, conn: ConnId, connection: &mut Connection) {
+    pub(super) fn on_closed(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         seeded!(LeakClosedConnection, return);
         self.release(conn, connection);
         connection.share.is_released = true;
@@ -174,7 +174,7 @@ impl Admission {
     pub(crate) fn begin_input(
         &mut self,
         conn: ConnId,
-        connection: &mut Connection,
+        connection: &mut ServedConnection,
         input_len: usize,
     ) -> Option<InputTurn> {
         let turn = match (connection.share.input, self.client_of(connection)) {
@@ -206,7 +206,7 @@ impl Admission {
     /// Returns whether a connection must wait for the answers to its writes. The client's connections without any can
     /// still read, watch and renew leases.
     #[inline]
-    fn must_answer_first(&self, connection: &Connection) -> bool {
+    fn must_answer_first(&self, connection: &ServedConnection) -> bool {
         let share = &connection.share;
         share.unanswered_bytes > 0
             && share
@@ -220,7 +220,7 @@ impl Admission {
         &mut self,
         now: Instant,
         conn: ConnId,
-        connection: &mut Connection,
+        connection: &mut ServedConnection,
         turn: InputTurn,
     ) {
         self.now = now;
@@ -238,7 +238,7 @@ impl Admission {
         }
     }
 
-    fn pause(&mut self, conn: ConnId, connection: &mut Connection, wanted_units: u64) {
+    fn pause(&mut self, conn: ConnId, connection: &mut ServedConnection, wanted_units: u64) {
         let client = self.client_of(connection).expect("only the connection of a client runs out of units");
         assert_eq!(connection.share.input, Input::Open, "{conn:?} is paused twice");
         connection.share.input = Input::AwaitsTurn;
@@ -253,7 +253,7 @@ impl Admission {
 
     /// Moves a connection to the client that it now belongs to.
     #[inline]
-    pub(super) fn update_owner(&mut self, conn: ConnId, connection: &mut Connection) {
+    pub(super) fn update_owner(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         let Some(previous) = connection.share.client else { return };
         if self.clients[previous].id != connection.owner() {
             self.release(conn, connection);
@@ -265,7 +265,7 @@ impl Admission {
 
     /// Charges the memory that a connection holds now.
     #[inline]
-    pub(super) fn account(&mut self, conn: ConnId, connection: &mut Connection) {
+    pub(super) fn account(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         if connection.share.is_released {
             return;
         }
@@ -285,9 +285,9 @@ impl Admission {
     }
 
     /// Records the stage of a local call's large response. A new one is allowed or made to wait.
-    fn account_large_response(&mut self, conn: ConnId, connection: &mut Connection) {
+    fn account_large_response(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         let Some(client) = self.client_of(connection) else { return };
-        let Connection { server: Transport::Local(server, _), share, .. } = connection else { return };
+        let ServedConnection { server: Transport::Local(server, _), share, .. } = connection else { return };
         let (stage, active_at) = (server.large_response(), share.active_at.unwrap_or(self.now));
         self.large_responses.record(self.now, client, conn, stage, active_at);
         if let Some(LargeResponse::Delayed(len)) = stage
@@ -319,7 +319,7 @@ impl Admission {
     }
 
     #[inline]
-    fn record(&mut self, connection: &mut Connection, memory_bytes: usize, unanswered_bytes: usize) {
+    fn record(&mut self, connection: &mut ServedConnection, memory_bytes: usize, unanswered_bytes: usize) {
         let share = &mut connection.share;
         if memory_bytes == share.memory_bytes && unanswered_bytes == share.unanswered_bytes {
             return;
@@ -332,7 +332,7 @@ impl Admission {
     }
 
     /// Sets all charges of a connection to zero.
-    fn release(&mut self, conn: ConnId, connection: &mut Connection) {
+    fn release(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         self.record(connection, 0, 0);
         if let Some(client) = self.client_of(connection) {
             self.large_responses.record(self.now, client, conn, None, self.now);
@@ -365,7 +365,7 @@ impl Admission {
         Some(victims.into_iter().map(ConnId).collect())
     }
 
-    fn is_silent(&self, connection: &Connection) -> bool {
+    fn is_silent(&self, connection: &ServedConnection) -> bool {
         let share = &connection.share;
         share.input == Input::Open
             && share.active_at.is_some_and(|at| self.now >= at + SILENCE_TIME)
@@ -374,7 +374,7 @@ impl Admission {
 
     /// Frees a part of the memory of a connection by ending its largest calls, or else evicts it. The caller must release
     /// the aborted calls.
-    pub(crate) fn shrink(&mut self, conn: ConnId, connection: &mut Connection) {
+    pub(crate) fn shrink(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         let held_bytes = connection.share.memory_bytes;
         let target_bytes = held_bytes - held_bytes.div_ceil(SHRINK_DIVISOR);
         match &mut connection.server {
@@ -404,7 +404,7 @@ impl Admission {
 
     /// Returns the client to which a connection is charged.
     #[inline]
-    pub(super) fn client_of(&self, connection: &Connection) -> Option<ClientId> {
+    pub(super) fn client_of(&self, connection: &ServedConnection) -> Option<ClientId> {
         connection.share.client.map(|client| self.clients[client].id)
     }
 }

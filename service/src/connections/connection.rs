@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use net::grpc::CallId;
+use net::grpc::CallHandle;
 use net::grpc::stats::Resource;
 use net::usage::ClientInfo;
 use slotmap::SlotMap;
@@ -17,7 +17,7 @@ use crate::limits::cpu::InputTurn;
 
 /// The state of one HTTP/2 connection, one local call or one frontend thread.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct ServedConnection {
     pub server: Transport,
     /// Whether the calls come from the server itself or from a frontend thread. They have already passed the
     /// checks of a new call, and are not counted here.
@@ -46,7 +46,7 @@ pub(crate) struct Connection {
 }
 
 /// The connections of one thread. They are boxed because each one is moved out while it is being worked on.
-pub(super) type Table = SlotMap<Key, Box<Connection>>;
+pub(super) type Table = SlotMap<Key, Box<ServedConnection>>;
 
 /// The charges that [`Admission`](super::Admission) has made to a connection, and the connection's waits.
 #[derive(Debug, Default)]
@@ -81,9 +81,9 @@ pub(super) enum Input {
     AwaitsAnswers,
 }
 
-impl Connection {
-    pub(super) fn new(server: Transport, is_internal: bool, remote: Option<SocketAddr>) -> Connection {
-        Connection {
+impl ServedConnection {
+    pub(super) fn new(server: Transport, is_internal: bool, remote: Option<SocketAddr>) -> ServedConnection {
+        ServedConnection {
             server,
             is_internal,
             is_member: false,
@@ -114,7 +114,7 @@ impl Connection {
     }
 
     /// Returns the address of a call's client, and the client to which the call belongs if it has no user.
-    pub(crate) fn source(&self, call: CallId) -> Source {
+    pub(crate) fn source(&self, call: CallHandle) -> Source {
         match &self.server {
             Transport::Frontend(frontend) => frontend.source(call),
             _ => Source { client: self.base_client, remote: self.remote },
@@ -123,7 +123,7 @@ impl Connection {
 
     /// Returns the client to which the steps of an open call are charged.
     #[inline]
-    pub(crate) fn client(&self, call: CallId) -> ClientId {
+    pub(crate) fn client(&self, call: CallHandle) -> ClientId {
         match &self.server {
             Transport::Frontend(frontend) => frontend.source(call).client,
             _ => self.owner(),
@@ -131,7 +131,7 @@ impl Connection {
     }
 
     /// Returns the credentials of an open call.
-    pub(crate) fn credentials(&mut self, call: CallId) -> Credentials {
+    pub(crate) fn credentials(&mut self, call: CallHandle) -> Credentials {
         match &mut self.server {
             Transport::Frontend(frontend) => frontend.credentials(call),
             server => server.metadata(call).map_or_else(Credentials::default, |metadata| {
@@ -172,7 +172,7 @@ impl UserLabel {
 
     /// Labels the newest call with the user that was passed to [`UserLabel::prepare`] for it, if any.
     #[inline]
-    pub(crate) fn apply(&mut self, server: &mut Transport, call: CallId) {
+    pub(crate) fn apply(&mut self, server: &mut Transport, call: CallHandle) {
         if std::mem::take(&mut self.is_pending)
             && let Some(origin) = server.origin(call)
         {

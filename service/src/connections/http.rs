@@ -28,7 +28,7 @@ impl HttpConnection<'_> {
     /// Starts a response by sending its status and headers.
     pub fn begin_response<'h>(
         &mut self,
-        request: grpc::CallId,
+        request: grpc::CallHandle,
         status: u16,
         headers: impl IntoIterator<Item = Field<'h>>,
     ) {
@@ -39,31 +39,31 @@ impl HttpConnection<'_> {
     }
 
     /// Appends to the body of a response. The caller must wait for [`HttpConnection::poll_writable`] before it appends more.
-    pub fn push_body(&mut self, request: grpc::CallId, part: &[u8]) {
+    pub fn push_body(&mut self, request: grpc::CallHandle, part: &[u8]) {
         self.update(|server| server.push_http_body(request, part));
     }
 
     /// Polls until it is the turn of a response. Returns `false` if the request was cancelled or the connection is closed.
     /// The task is also woken if that happens later.
-    pub fn poll_writable(&mut self, request: grpc::CallId, context: &mut Context<'_>) -> Poll<bool> {
+    pub fn poll_writable(&mut self, request: grpc::CallHandle, context: &mut Context<'_>) -> Poll<bool> {
         self.connections
             .http2(self.conn)
             .map_or(Poll::Ready(false), |server| server.poll_http_writable(request, context))
     }
 
     /// Breaks off a response that has been evicted to free memory.
-    pub fn reset(&mut self, request: grpc::CallId) {
+    pub fn reset(&mut self, request: grpc::CallHandle) {
         self.update(|server| server.reset_http_request(request, Reason::EnhanceYourCalm));
     }
 
     /// Ends a response.
-    pub fn end_response(&mut self, request: grpc::CallId) {
+    pub fn end_response(&mut self, request: grpc::CallHandle) {
         self.update(|server| server.end_http_response(request));
     }
 
     /// Ends a request without a response, and shuts the connection down gracefully. This is the counterpart of
     /// closing an HTTP/1 connection, and leaves it open whether the request has had an effect.
-    pub fn abandon(&mut self, now: Instant, request: grpc::CallId) {
+    pub fn abandon(&mut self, now: Instant, request: grpc::CallHandle) {
         self.connections.shutdown(now, self.conn);
         self.update(|server| server.reset_http_request(request, Reason::Cancel));
     }

@@ -26,7 +26,7 @@ use crate::forward::{FrontendServer, ResponseBatch};
 use crate::ids::{ClientId, ConnId, Key, Source};
 use crate::limits::cpu::InputTurn;
 pub use admission::Admission;
-pub(crate) use connection::Connection;
+pub(crate) use connection::ServedConnection;
 use connection::{Input, Table};
 pub use http::HttpConnection;
 pub use local::{Delegation, LocalCaller, LocalCalls};
@@ -84,7 +84,7 @@ impl Connections {
         }
         let mut server = grpc::Server::with_stats(config, now, Rc::clone(&self.call_stats));
         server.update_client(|client| client.address = remote);
-        let mut connection = Box::new(Connection::new(Transport::Http2(server), false, remote));
+        let mut connection = Box::new(ServedConnection::new(Transport::Http2(server), false, remote));
         connection.serves_grpc = kind != ConnKind::Http;
         self.admission.on_opened(&mut connection);
         ConnId(self.conns.insert(connection))
@@ -107,7 +107,7 @@ impl Connections {
     /// exchanged. [`Dispatcher::close`](crate::Dispatcher::close) cancels all of its calls.
     pub fn accept_frontend(&mut self) -> ConnId {
         let server = Transport::Frontend(FrontendServer::new());
-        ConnId(self.conns.insert(Box::new(Connection::new(server, true, None))))
+        ConnId(self.conns.insert(Box::new(ServedConnection::new(server, true, None))))
     }
 
     /// Opens a call of the method at `path`, such as `/etcdserverpb.KV/Range`, without a connection. The
@@ -152,8 +152,8 @@ impl Connections {
                 Rc::make_mut(&mut origin.client).address = source.remote;
             }
             let connection =
-                Connection::new(Transport::Local(server, source.client), is_internal, source.remote);
-            let mut connection = Box::new(Connection {
+                ServedConnection::new(Transport::Local(server, source.client), is_internal, source.remote);
+            let mut connection = Box::new(ServedConnection {
                 common_name: user.map(Into::into),
                 is_member,
                 delays_shutdown,
@@ -179,8 +179,11 @@ impl Connections {
             let (server, call) =
                 LocalServer::for_charges(Rc::clone(&self.call_stats), self.local.ready_calls(), key.to_u64());
             opened = Some(call);
-            let mut connection =
-                Box::new(Connection::new(Transport::Local(server, ClientId::at(remote)), false, remote));
+            let mut connection = Box::new(ServedConnection::new(
+                Transport::Local(server, ClientId::at(remote)),
+                false,
+                remote,
+            ));
             self.admission.on_opened(&mut connection);
             connection
         });
@@ -328,7 +331,7 @@ impl Connections {
     /// Returns the client of each HTTP/2 connection and local call, with the bytes that it holds now. It
     /// leaves out the member's own calls and the connections that have been evicted or closed.
     pub fn holdings(&self) -> impl Iterator<Item = (ClientId, usize)> {
-        let is_held = |connection: &&Connection| {
+        let is_held = |connection: &&ServedConnection| {
             !(connection.is_member
                 || connection.share.is_released
                 || matches!(connection.server, Transport::Frontend(_)))
@@ -387,7 +390,7 @@ impl Connections {
     }
 
     /// Iterates over the connections that are not being worked on.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnId, &Connection)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnId, &ServedConnection)> {
         self.conns.iter().map(|(key, connection)| (ConnId(key), &**connection))
     }
 
@@ -407,13 +410,13 @@ impl Connections {
     /// Moves a connection out of the table, so that it and the table can both be borrowed mutably. The caller
     /// must return it with [`Connections::put_back`].
     #[inline]
-    pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<Connection>> {
+    pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<ServedConnection>> {
         self.conns.detach(conn.0)
     }
 
     /// Returns a connection to the table and accounts its memory.
     #[inline]
-    pub(crate) fn put_back(&mut self, conn: ConnId, connection: Box<Connection>) {
+    pub(crate) fn put_back(&mut self, conn: ConnId, connection: Box<ServedConnection>) {
         self.conns.reattach(conn.0, connection);
         self.account(conn);
     }

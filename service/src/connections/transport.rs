@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use Transport::{Frontend, Http2, Local};
 use net::grpc::local::{LocalServer, UNREAD_BYTES_MAX};
-use net::grpc::{self, CallId, Event, Metadata, MethodId, Status, stats::CallTimings};
+use net::grpc::{self, CallHandle, Event, Metadata, MethodId, Status, stats::CallTimings};
 use net::h2::{ConnectionError, Reason, abuse};
 use net::usage::CallOrigin;
 use storage::seeded;
@@ -67,14 +67,14 @@ impl Transport {
         }
     }
 
-    pub(crate) fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn reply_unary(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Frontend(frontend) => frontend.reply_unary(id, encode),
             _ => self.send_message(id, encode) && self.finish(id, &Status::OK),
         }
     }
 
-    pub(crate) fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn send_message(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Http2(server) => server.send_message(id, encode),
             Local(local, _) => local.send_message(encode),
@@ -82,7 +82,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+    pub(crate) fn begin_message(&mut self, id: CallHandle, len: u64) -> bool {
         match self {
             Http2(server) => server.begin_message(id, len),
             Local(local, _) => local.begin_message(len),
@@ -90,7 +90,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn push_chunk(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Http2(server) => server.push_chunk(id, encode),
             Local(local, _) => local.push_chunk(encode),
@@ -98,7 +98,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn finish(&mut self, id: CallId, status: &Status) -> bool {
+    pub(crate) fn finish(&mut self, id: CallHandle, status: &Status) -> bool {
         match self {
             Http2(server) => server.finish(id, status),
             Local(local, _) => local.finish(status),
@@ -112,7 +112,7 @@ impl Transport {
     ///
     /// An old connection is shut down first, so that the repetition uses a new one, which a load balancer may send
     /// elsewhere.
-    pub(crate) fn refuse(&mut self, id: CallId, status: &Status) {
+    pub(crate) fn refuse(&mut self, id: CallHandle, status: &Status) {
         match self {
             Http2(server) => {
                 seeded!(ShedWithoutGoAway, return server.refuse(id));
@@ -128,7 +128,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn want_writable(&mut self, id: CallId) {
+    pub(crate) fn want_writable(&mut self, id: CallHandle) {
         match self {
             Http2(server) => server.want_writable(id),
             Local(local, _) => local.want_writable(),
@@ -137,7 +137,7 @@ impl Transport {
     }
 
     #[inline]
-    pub(crate) fn peek_writable(&mut self) -> Option<CallId> {
+    pub(crate) fn peek_writable(&mut self) -> Option<CallHandle> {
         match self {
             Http2(server) => server.peek_writable(),
             Local(local, _) => local.peek_writable(),
@@ -154,7 +154,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+    pub(crate) fn poll_writable(&mut self) -> Option<(CallHandle, usize)> {
         match self {
             Http2(server) => server.poll_writable(),
             Local(local, _) => local.poll_writable(),
@@ -162,7 +162,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
+    pub(crate) fn can_send_unchunked(&mut self, id: CallHandle, len: usize) -> bool {
         match self {
             Http2(server) => server.can_send_unchunked(id, len),
             Local(..) => len <= UNREAD_BYTES_MAX,
@@ -170,7 +170,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn blocked_position(&mut self, id: CallId) -> Option<u64> {
+    pub(crate) fn blocked_position(&mut self, id: CallHandle) -> Option<u64> {
         match self {
             Http2(server) => server.blocked_position(id),
             Local(local, _) => (local.queued() >= UNREAD_BYTES_MAX).then(|| local.sent_bytes() as u64),
@@ -178,7 +178,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn is_live(&self, id: CallId) -> bool {
+    pub(crate) fn is_live(&self, id: CallHandle) -> bool {
         match self {
             Http2(server) => server.is_live(id),
             Local(local, _) => local.is_live(),
@@ -186,7 +186,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn method(&self, id: CallId) -> Option<MethodId> {
+    pub(crate) fn method(&self, id: CallHandle) -> Option<MethodId> {
         match self {
             Http2(server) => server.method(id),
             Local(local, _) => local.method(),
@@ -196,7 +196,7 @@ impl Transport {
 
     /// Returns whether no status can be sent now. A local call can always end, because its caller never sees
     /// an incomplete message.
-    pub(crate) fn is_sending_message(&self, id: CallId) -> bool {
+    pub(crate) fn is_sending_message(&self, id: CallHandle) -> bool {
         match self {
             Http2(server) => server.is_sending_message(id),
             Local(..) => false,
@@ -204,7 +204,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn poll_cancelled(&mut self) -> Option<CallId> {
+    pub(crate) fn poll_cancelled(&mut self) -> Option<CallHandle> {
         match self {
             Http2(server) => server.poll_cancelled(),
             Local(local, _) => local.poll_cancelled(),
@@ -214,7 +214,7 @@ impl Transport {
 
     /// Sets the memory, in bytes, that the service layer holds for a call.
     #[inline]
-    pub(crate) fn charge(&mut self, id: CallId, bytes: usize) {
+    pub(crate) fn charge(&mut self, id: CallHandle, bytes: usize) {
         match self {
             Http2(server) => server.charge(id, bytes),
             Local(local, _) => local.charge(bytes),
@@ -222,7 +222,7 @@ impl Transport {
         }
     }
 
-    pub(crate) fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
+    pub(crate) fn metadata(&mut self, id: CallHandle) -> Option<&Metadata> {
         match self {
             Http2(server) => server.metadata(id),
             Local(local, _) => local.metadata(),
@@ -231,7 +231,7 @@ impl Transport {
     }
 
     #[inline]
-    pub(crate) fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+    pub(crate) fn timings(&mut self, id: CallHandle) -> Option<&mut CallTimings> {
         match self {
             Http2(server) => server.timings(id),
             Local(local, _) => local.timings(),
@@ -240,7 +240,7 @@ impl Transport {
     }
 
     /// Returns `None` for a forwarded call, which is attributed to its client on the frontend thread.
-    pub(crate) fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
+    pub(crate) fn origin(&mut self, id: CallHandle) -> Option<&mut CallOrigin> {
         match self {
             Http2(server) => server.origin(id),
             Local(local, _) => local.origin(),
@@ -286,7 +286,7 @@ impl Transport {
     }
 
     /// Returns the client of an open call.
-    pub(crate) fn client(&mut self, id: CallId) -> ClientId {
+    pub(crate) fn client(&mut self, id: CallHandle) -> ClientId {
         match self {
             Http2(server) => server.origin(id).map_or(ClientId::Unknown, |origin| ClientId::of(origin)),
             Local(_, client) => *client,
@@ -324,7 +324,7 @@ impl Transport {
 
     /// Counts a write among the unanswered ones of its client.
     #[inline]
-    pub(crate) fn count_unanswered(&mut self, id: CallId) {
+    pub(crate) fn count_unanswered(&mut self, id: CallHandle) {
         if let Http2(server) = self {
             server.count_unanswered(id);
         }

@@ -5,7 +5,7 @@
 
 use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
-use net::grpc::{CallId, Status};
+use net::grpc::{CallHandle, Status};
 
 use crate::connections::Transport;
 
@@ -40,7 +40,7 @@ pub(crate) struct Turn {
 #[derive(Debug)]
 pub(crate) struct Output<'a> {
     pub server: &'a mut Transport,
-    pub call: CallId,
+    pub call: CallHandle,
     pub turn: &'a mut Turn,
     /// A buffer for encoding, whose contents do not outlast the turn.
     pub scratch: &'a mut Vec<u8>,

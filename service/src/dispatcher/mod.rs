@@ -39,7 +39,7 @@ use crate::calls::responder::Responder;
 use crate::calls::table::{CallState, ReplyKind, Wait};
 use crate::calls::unreported::UnreportedRevisions;
 use crate::config::{Config, WallClock};
-use crate::connections::{Connection, Connections, Delegation, LocalCaller, MemberCall, Transport};
+use crate::connections::{Connections, Delegation, LocalCaller, MemberCall, ServedConnection, Transport};
 use crate::dispatcher::shedding::Shedding;
 use crate::error::RpcError;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
@@ -196,7 +196,7 @@ impl Dispatcher {
 
     /// Returns what this dispatcher holds for its clients. It visits every connection and every call.
     pub fn usage(&self) -> Usage {
-        let forwarded_calls = |(_, connection): (ConnId, &Connection)| match &connection.server {
+        let forwarded_calls = |(_, connection): (ConnId, &ServedConnection)| match &connection.server {
             Transport::Frontend(server) => server.call_count(),
             Transport::Http2(_) | Transport::Local(..) => 0,
         };

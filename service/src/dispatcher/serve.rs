@@ -33,7 +33,7 @@ use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
 use crate::calls::streams::StreamStep;
 use crate::calls::table::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
-use crate::connections::{Connection, Delegation, Transport};
+use crate::connections::{Delegation, ServedConnection, Transport};
 use crate::forward::CallHead;
 use crate::ids::{CallKey, ClientId, ConnId, Source};
 use crate::limits::cpu::Resumed;
@@ -41,7 +41,7 @@ use crate::route::{self, Freshness, Method};
 use crate::rpc::concurrency::cancel::CancelGuard;
 use crate::rpc::header::{Header, HeaderIds};
 use crate::rpc::{
-    self, Action, Condition, Context, Job, ReplicaRequest, Reply, Request, Stage, Stop, Submission,
+    self, Action, Condition, Context, HandlerStop, Job, ReplicaRequest, Reply, Request, Stage, Submission,
     replica_of,
 };
 
@@ -55,7 +55,7 @@ const MALFORMED_BYTES_PER_UNIT: usize = 1;
 
 /// Marks a call as slowed down by `resource`, if that is set.
 #[inline]
-fn set_slowed(server: &mut Transport, call: grpc::CallId, resource: Option<Resource>) {
+fn set_slowed(server: &mut Transport, call: grpc::CallHandle, resource: Option<Resource>) {
     if resource.is_some()
         && let Some(stages) = server.timings(call)
     {
@@ -106,13 +106,14 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         conn: ConnId,
-        connection: &mut Connection,
+        connection: &mut ServedConnection,
         input: &mut &[u8],
         store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
         let (source, slowed_by) = (connection.source(LOCAL_CALL_ID), connection.slowed_by());
-        let Connection { server, is_internal, is_member, common_name, user_label, renews_leases, .. } =
-            connection;
+        let ServedConnection {
+            server, is_internal, is_member, common_name, user_label, renews_leases, ..
+        } = connection;
         // Work for other calls is not charged to this connection.
         self.take_request_units();
         loop {
@@ -343,7 +344,7 @@ impl Dispatcher {
                     let request =
                         std::mem::replace(request, ReplicaRequest::Encoded(step.method, step.message));
                     replica_of(store)
-                        .map_err(Stop::from)
+                        .map_err(HandlerStop::from)
                         .and_then(|replica| rpc::on_replica(&context, request, replica))
                 }
             };
@@ -377,7 +378,7 @@ impl Dispatcher {
         &mut self,
         step: Step<'_>,
         caller: &Caller,
-        action: Result<Action<'_>, Stop>,
+        action: Result<Action<'_>, HandlerStop>,
         store: &mut impl ReadStore,
     ) -> Result<Option<Outcome>, Fatal> {
         let Step { now, call_key, method, .. } = step;
@@ -388,7 +389,7 @@ impl Dispatcher {
         }
         let calls = &mut self.open.calls;
         let state = match action {
-            Err(Stop::Rejected(error)) => return Ok(Some(error.into())),
+            Err(HandlerStop::Rejected(error)) => return Ok(Some(error.into())),
             Ok(Action::Reply(Reply::HealthWatch(_))) if self.is_stopping => {
                 return Ok(Some(ApiError::Stopped.into()));
             }
@@ -406,7 +407,7 @@ impl Dispatcher {
                 self.reads.start(call_key, caller.client(step.source.client), scan, calls);
                 return Ok(Some(Outcome::Waiting(None)));
             }
-            Err(Stop::Miss(miss)) => {
+            Err(HandlerStop::Miss(miss)) => {
                 calls.wait_for_load(call_key, caller.client(step.source.client), |id| {
                     store.fetch(&miss, id)
                 })?;
@@ -766,7 +767,7 @@ impl Dispatcher {
         now: Instant,
         call_key: CallKey,
         request: &HeldRequest,
-        connection: &mut Connection,
+        connection: &mut ServedConnection,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let &HeldRequest { method, ref message, stage, is_current, is_new } = request;
@@ -845,7 +846,7 @@ impl Dispatcher {
     fn with_connection(
         &mut self,
         call_key: CallKey,
-        work: impl FnOnce(&mut Dispatcher, &mut Connection) -> Result<(), Fatal>,
+        work: impl FnOnce(&mut Dispatcher, &mut ServedConnection) -> Result<(), Fatal>,
     ) -> Result<(), Fatal> {
         let Some(mut connection) = self.open.connections.take(call_key.conn) else { return Ok(()) };
         let outcome =

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use engine::auth::Auth;
 use net::grpc::stats::CallTimings;
-use net::grpc::{CallId, Metadata, MethodId, Status};
+use net::grpc::{CallHandle, Metadata, MethodId, Status};
 
 use crate::audit::AuditedCall;
 use crate::authn::{Caller, Credentials};
@@ -116,7 +116,7 @@ pub enum Response {
 
 #[derive(Debug)]
 struct Item<T> {
-    call: CallId,
+    call: CallHandle,
     kind: T,
     data: Range<usize>,
 }
@@ -146,7 +146,7 @@ impl<T> Batch<T> {
     }
 
     /// Removes the oldest item, and returns it with its call and its data.
-    pub(crate) fn pop(&mut self) -> Option<(CallId, T, &[u8])> {
+    pub(crate) fn pop(&mut self) -> Option<(CallHandle, T, &[u8])> {
         let Item { call, kind, data } = self.items.pop_front()?;
         Some((call, kind, &self.data[data]))
     }
@@ -179,7 +179,12 @@ impl<T> Default for Backlog<T> {
 
 impl<T> Backlog<T> {
     /// Appends an item whose data `encode` appends, and returns the length of that data.
-    pub(super) fn push_with(&mut self, call: CallId, kind: T, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+    pub(super) fn push_with(
+        &mut self,
+        call: CallHandle,
+        kind: T,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> usize {
         let start = self.newest.data.len();
         encode(&mut self.newest.data);
         let end = self.newest.data.len();
@@ -190,7 +195,7 @@ impl<T> Backlog<T> {
         end - start
     }
 
-    pub(super) fn push(&mut self, call: CallId, kind: T, data: &[u8]) {
+    pub(super) fn push(&mut self, call: CallHandle, kind: T, data: &[u8]) {
         self.push_with(call, kind, |out| out.extend_from_slice(data));
     }
 
@@ -215,7 +220,7 @@ impl<T> Backlog<T> {
     }
 
     /// Keeps only the items for which `keep` returns `true`, and frees the space of the others.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(CallId, &T) -> bool) {
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(CallHandle, &T) -> bool) {
         let Backlog { full, newest } = std::mem::take(self);
         for mut batch in full.into_iter().chain([newest]) {
             while let Some((call, kind, data)) = batch.pop() {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use net::grpc::CallId;
+use net::grpc::CallHandle;
 use slotmap::SlotMap;
 
 use super::batch::{Backlog, CallHead, ITEM_BYTES, Request, RequestBatch};
@@ -15,11 +15,11 @@ use crate::ids::{CallKey, Key};
 pub(crate) struct ForwardedCall(Key);
 
 impl ForwardedCall {
-    fn id(self) -> CallId {
-        CallId::from_u64(self.0.to_u64())
+    fn id(self) -> CallHandle {
+        CallHandle::from_u64(self.0.to_u64())
     }
 
-    fn from_id(id: CallId) -> ForwardedCall {
+    fn from_id(id: CallHandle) -> ForwardedCall {
         ForwardedCall(Key::from_u64(id.to_u64()))
     }
 }
@@ -89,7 +89,7 @@ impl Forwarder {
     }
 
     /// Returns the open call that the replica thread knows as `id`, and the client's call behind it.
-    pub(crate) fn find(&self, id: CallId) -> Option<(ForwardedCall, CallKey)> {
+    pub(crate) fn find(&self, id: CallHandle) -> Option<(ForwardedCall, CallKey)> {
         let call = ForwardedCall::from_id(id);
         Some((call, self.calls.get(call.0)?.call_key))
     }

@@ -2,7 +2,7 @@
 //! whose transport is a [`FrontendServer`], so forwarded calls have the same handlers as all others.
 
 use net::grpc::stats::CallTimings;
-use net::grpc::{CallId, Metadata, MethodId, Status, frame};
+use net::grpc::{CallHandle, Metadata, MethodId, Status, frame};
 
 use super::batch::{Backlog, CallHead, ITEM_BYTES, Response, ResponseBatch};
 use super::{WINDOW_BYTES, WITHHELD_BYTES_MAX};
@@ -13,7 +13,7 @@ use crate::limits::fair_queue::FairQueue;
 /// The state of one forwarded call.
 #[derive(Debug)]
 struct Call {
-    id: CallId,
+    id: CallHandle,
     head: CallHead,
     timings: CallTimings,
     /// The part of the frontend thread's charge that remains until the call ends.
@@ -40,14 +40,14 @@ pub(crate) struct FrontendServer {
     calls: Vec<Option<Call>>,
     backlog: Backlog<Response>,
     /// Calls that have asked to send and have credit. They come from many connections, so their clients take turns.
-    writable: FairQueue<CallId>,
+    writable: FairQueue<CallHandle>,
     /// The total length of all response data so far.
     sent_bytes: usize,
     /// The headers of a call that does not require a leader, and of one that does.
     metadata: [Metadata; 2],
 }
 
-fn slot_of(id: CallId) -> usize {
+fn slot_of(id: CallHandle) -> usize {
     (id.to_u64() >> 32) as usize
 }
 
@@ -63,20 +63,20 @@ impl FrontendServer {
         }
     }
 
-    fn call(&self, id: CallId) -> Option<&Call> {
+    fn call(&self, id: CallHandle) -> Option<&Call> {
         self.calls.get(slot_of(id))?.as_ref().filter(|call| call.id == id)
     }
 
-    fn call_mut(&mut self, id: CallId) -> Option<&mut Call> {
+    fn call_mut(&mut self, id: CallHandle) -> Option<&mut Call> {
         self.calls.get_mut(slot_of(id))?.as_mut().filter(|call| call.id == id)
     }
 
-    fn remove(&mut self, id: CallId) -> Option<Call> {
+    fn remove(&mut self, id: CallHandle) -> Option<Call> {
         self.calls.get_mut(slot_of(id))?.take_if(|call| call.id == id)
     }
 
     /// Registers a call that starts with `message`.
-    pub(crate) fn open(&mut self, id: CallId, head: CallHead, message: &[u8]) {
+    pub(crate) fn open(&mut self, id: CallHandle, head: CallHead, message: &[u8]) {
         let (slot, initial_charge) = (slot_of(id), head.initial_charge(message));
         if self.calls.len() <= slot {
             self.calls.resize_with(slot + 1, || None);
@@ -97,14 +97,14 @@ impl FrontendServer {
     }
 
     /// Records a further request message of `len` bytes, which the frontend thread has charged.
-    pub(crate) fn on_message(&mut self, id: CallId, len: usize) {
+    pub(crate) fn on_message(&mut self, id: CallHandle, len: usize) {
         if let Some(call) = self.call_mut(id) {
             call.charged_bytes += len + ITEM_BYTES;
         }
     }
 
     /// Records that `bytes` more bytes of a call's response may be sent.
-    pub(crate) fn on_credit(&mut self, id: CallId, bytes: usize) {
+    pub(crate) fn on_credit(&mut self, id: CallHandle, bytes: usize) {
         let Some(call) = self.call_mut(id) else { return };
         assert!(bytes <= call.uncredited_bytes, "credit for {bytes} of {} bytes", call.uncredited_bytes);
         call.uncredited_bytes -= bytes;
@@ -113,7 +113,7 @@ impl FrontendServer {
     }
 
     /// Forgets a call that has ended on the frontend thread.
-    pub(crate) fn on_cancel(&mut self, id: CallId) {
+    pub(crate) fn on_cancel(&mut self, id: CallHandle) {
         self.remove(id);
     }
 
@@ -129,7 +129,7 @@ impl FrontendServer {
     }
 
     /// Queues a call for [`Self::poll_writable`] if it has asked to send and has credit.
-    fn schedule(&mut self, id: CallId) {
+    fn schedule(&mut self, id: CallHandle) {
         if let Some(call) = self.call_mut(id)
             && call.wants_writable
             && call.uncredited_bytes < WINDOW_BYTES
@@ -144,7 +144,7 @@ impl FrontendServer {
     /// Sends response data for an open call, and returns the call and the length of the data.
     fn send(
         &mut self,
-        id: CallId,
+        id: CallHandle,
         kind: Response,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Option<(&mut Call, usize)> {
@@ -155,17 +155,17 @@ impl FrontendServer {
         Some((call, len))
     }
 
-    pub(crate) fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn reply_unary(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(call) = self.remove(id) else { return false };
         self.sent_bytes += self.backlog.push_with(id, Response::Unary(call.timings), encode);
         true
     }
 
-    pub(crate) fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn send_message(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         self.send(id, Response::Message, encode).is_some()
     }
 
-    pub(crate) fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+    pub(crate) fn begin_message(&mut self, id: CallHandle, len: u64) -> bool {
         if let Err(status) = frame::check_sent_len(len) {
             self.finish(id, &status);
         }
@@ -176,7 +176,7 @@ impl FrontendServer {
         true
     }
 
-    pub(crate) fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn push_chunk(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some((call, len)) = self.send(id, Response::Chunk, encode) else { return false };
         let left = call.message_left;
         assert!(len as u64 <= left, "pushed {len} bytes, but the message needs only {left} more");
@@ -186,26 +186,26 @@ impl FrontendServer {
         true
     }
 
-    pub(crate) fn finish(&mut self, id: CallId, status: &Status) -> bool {
+    pub(crate) fn finish(&mut self, id: CallHandle, status: &Status) -> bool {
         let Some(call) = self.remove(id) else { return false };
         self.backlog.push(id, Response::End(status.clone(), call.timings), &[]);
         true
     }
 
-    pub(crate) fn refuse(&mut self, id: CallId, status: &Status) {
+    pub(crate) fn refuse(&mut self, id: CallHandle, status: &Status) {
         if self.remove(id).is_some() {
             self.backlog.push(id, Response::Refused(status.clone()), &[]);
         }
     }
 
-    pub(crate) fn want_writable(&mut self, id: CallId) {
+    pub(crate) fn want_writable(&mut self, id: CallHandle) {
         if let Some(call) = self.call_mut(id) {
             call.wants_writable = true;
             self.schedule(id);
         }
     }
 
-    pub(crate) fn peek_writable(&mut self) -> Option<CallId> {
+    pub(crate) fn peek_writable(&mut self) -> Option<CallHandle> {
         while self.has_room() {
             let (_, &id) = self.writable.peek()?;
             match self.call_mut(id) {
@@ -218,7 +218,7 @@ impl FrontendServer {
         None
     }
 
-    pub(crate) fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+    pub(crate) fn poll_writable(&mut self) -> Option<(CallHandle, usize)> {
         let id = self.peek_writable()?;
         self.writable.pop();
         let call = self.call_mut(id)?;
@@ -231,20 +231,20 @@ impl FrontendServer {
         self.writable.len()
     }
 
-    pub(crate) fn can_send_unchunked(&self, id: CallId, len: usize) -> bool {
+    pub(crate) fn can_send_unchunked(&self, id: CallHandle, len: usize) -> bool {
         self.call(id).map_or(0, |call| call.uncredited_bytes) + len <= WINDOW_BYTES
     }
 
-    pub(crate) fn blocked_position(&self, id: CallId) -> Option<u64> {
+    pub(crate) fn blocked_position(&self, id: CallHandle) -> Option<u64> {
         self.call(id).filter(|call| call.uncredited_bytes >= WINDOW_BYTES).map(|call| call.credit_count)
     }
 
-    pub(crate) fn is_sending_message(&self, id: CallId) -> bool {
+    pub(crate) fn is_sending_message(&self, id: CallHandle) -> bool {
         self.call(id).is_some_and(|call| call.message_left > 0)
     }
 
     /// Has the frontend thread charge `bytes` to the call's client, or the initial charge if that is more.
-    pub(crate) fn charge(&mut self, id: CallId, bytes: usize) {
+    pub(crate) fn charge(&mut self, id: CallHandle, bytes: usize) {
         let Some(call) = self.call_mut(id) else { return };
         let bytes = bytes.max(call.initial_charge);
         let change = bytes as isize - std::mem::replace(&mut call.charged_bytes, bytes) as isize;
@@ -253,25 +253,25 @@ impl FrontendServer {
         }
     }
 
-    pub(crate) fn method(&self, id: CallId) -> Option<MethodId> {
+    pub(crate) fn method(&self, id: CallHandle) -> Option<MethodId> {
         self.call(id).map(|call| call.head.method)
     }
 
     /// Returns the headers of a call without its credentials.
-    pub(crate) fn metadata(&self, id: CallId) -> Option<&Metadata> {
+    pub(crate) fn metadata(&self, id: CallHandle) -> Option<&Metadata> {
         self.call(id).map(|call| &self.metadata[usize::from(call.head.requires_leader)])
     }
 
-    pub(crate) fn source(&self, id: CallId) -> Source {
+    pub(crate) fn source(&self, id: CallHandle) -> Source {
         self.call(id).map(|call| call.head.source).unwrap_or_default()
     }
 
-    pub(crate) fn credentials(&self, id: CallId) -> Credentials {
+    pub(crate) fn credentials(&self, id: CallHandle) -> Credentials {
         let identity = self.call(id).and_then(|call| call.head.identity.as_ref());
         identity.map(|identity| identity.credentials.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+    pub(crate) fn timings(&mut self, id: CallHandle) -> Option<&mut CallTimings> {
         self.call_mut(id).map(|call| &mut call.timings)
     }
 

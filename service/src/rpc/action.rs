@@ -158,34 +158,34 @@ pub enum Job {
 
 /// The reason why a handler could not choose an action.
 #[derive(Debug)]
-pub enum Stop {
+pub enum HandlerStop {
     /// The call fails.
     Rejected(RpcError),
     /// The dispatcher loads the data, and runs the handler again.
     Miss(CacheMiss),
 }
 
-impl From<RpcError> for Stop {
-    fn from(error: RpcError) -> Stop {
-        Stop::Rejected(error)
+impl From<RpcError> for HandlerStop {
+    fn from(error: RpcError) -> HandlerStop {
+        HandlerStop::Rejected(error)
     }
 }
 
-impl From<ApiError> for Stop {
-    fn from(error: ApiError) -> Stop {
-        Stop::Rejected(error.into())
+impl From<ApiError> for HandlerStop {
+    fn from(error: ApiError) -> HandlerStop {
+        HandlerStop::Rejected(error.into())
     }
 }
 
-impl From<Malformed> for Stop {
-    fn from(error: Malformed) -> Stop {
-        Stop::Rejected(error.into())
+impl From<Malformed> for HandlerStop {
+    fn from(error: Malformed) -> HandlerStop {
+        HandlerStop::Rejected(error.into())
     }
 }
 
-impl From<CacheMiss> for Stop {
-    fn from(miss: CacheMiss) -> Stop {
-        Stop::Miss(miss)
+impl From<CacheMiss> for HandlerStop {
+    fn from(miss: CacheMiss) -> HandlerStop {
+        HandlerStop::Miss(miss)
     }
 }
 

@@ -18,7 +18,7 @@ use net::pb::etcdserverpb::{AuthRoleGetResponse, AuthStatusResponse, Authenticat
 use prost::Message;
 
 use super::header::Header;
-use super::{Action, Condition, Context, Job, Stage, Stop, Submission};
+use super::{Action, Condition, Context, HandlerStop, Job, Stage, Submission};
 use crate::authn::passwords::{PASSWORD_LEN_MAX, PasswordOutcome, PasswordWork, UnsignedJwt};
 use crate::error::RpcError;
 use crate::jwt::SignError;
@@ -31,7 +31,7 @@ pub(super) fn handle(
     method: Method,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     let request = Box::new(decode(method, message)?);
     if method == Method::AuthStatus && context.config.etcd_version.has_public_auth_status() {
         // Anyone may ask, so the request is served as a read and does not reach the log.
@@ -77,7 +77,7 @@ pub fn on_password(
     request: OwnedAuthRequest,
     outcome: PasswordOutcome,
     header: Header,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     match outcome {
         PasswordOutcome::Mismatch | PasswordOutcome::Jwt(Err(SignError::Disabled)) => {
             Err(ApiError::AuthFailed.into())

@@ -13,7 +13,7 @@ use net::pb::wire::Malformed;
 use prost::Message;
 
 use super::header::HeaderIds;
-use super::{Action, Condition, Context, Stage, Stop, Submission};
+use super::{Action, Condition, Context, HandlerStop, Stage, Submission};
 use crate::error::RpcError;
 use crate::route::Method;
 
@@ -22,7 +22,7 @@ pub(super) fn list(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     if context.stage == Stage::New && decode_member_list(message).unwrap_or(false) {
         return Ok(Action::Await(Condition::ReadIndex));
     }
@@ -32,7 +32,11 @@ pub(super) fn list(
 }
 
 /// Handles `MemberAdd`. As in etcd, invalid peer URLs are reported before missing permissions.
-pub(super) fn add(context: &Context<'_>, message: &[u8], replica: &Replica) -> Result<Action<'static>, Stop> {
+pub(super) fn add(
+    context: &Context<'_>,
+    message: &[u8],
+    replica: &Replica,
+) -> Result<Action<'static>, HandlerStop> {
     let member = decode_member_add(message, context.config.clock.unix_seconds(context.now))?;
     replica.auth().check_admin(context.caller.principal())?;
     Ok(Action::Submit(Submission::MemberChange(MemberChange::Add(member))))
@@ -44,7 +48,7 @@ pub(super) fn change(
     method: Method,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     Ok(Action::Submit(Submission::MemberChange(match method {
         Method::MemberRemove => decode_member_remove(message)?,

@@ -12,12 +12,16 @@ use net::pb::health::{HealthCheckResponse, HealthListResponse};
 use net::pb::wire::{Fields, Malformed};
 use prost::Message;
 
-use super::{Action, Reply, Stop};
+use super::{Action, HandlerStop, Reply};
 use crate::error::RpcError;
 use crate::route::Method;
 
 /// Handles `Check`, `List` and `Watch`.
-pub(super) fn handle(method: Method, message: &[u8], replica: &Replica) -> Result<Action<'static>, Stop> {
+pub(super) fn handle(
+    method: Method,
+    message: &[u8],
+    replica: &Replica,
+) -> Result<Action<'static>, HandlerStop> {
     let serving = replica.status().shedding.is_none();
     Ok(match method {
         Method::HealthCheck => Action::message(check(message, serving)?),

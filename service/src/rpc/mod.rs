@@ -42,7 +42,9 @@ use engine::request::{Txn, Write};
 use net::pb::wire::Malformed;
 
 use crate::route::{KvMethod, Method, OnLearner};
-pub use action::{Action, Condition, Context, Job, Reply, Stage, Stop, StreamAction, Submission, replica_of};
+pub use action::{
+    Action, Condition, Context, HandlerStop, Job, Reply, Stage, StreamAction, Submission, replica_of,
+};
 use kv::{Read, hot};
 
 /// A request with a single message, sorted by the thread that can serve it.
@@ -104,7 +106,7 @@ pub fn learner_serves(method: Method, message: &[u8]) -> bool {
 ///
 /// # Errors
 ///
-/// Returns the handler's [`Stop`].
+/// Returns the handler's [`HandlerStop`].
 ///
 /// # Panics
 ///
@@ -114,7 +116,7 @@ pub fn on_replica<'a>(
     context: &Context<'_>,
     request: ReplicaRequest<'a>,
     replica: &mut Replica,
-) -> Result<Action<'a>, Stop> {
+) -> Result<Action<'a>, HandlerStop> {
     use Method::*;
     let (method, message) = match request {
         ReplicaRequest::Txn { txn, is_validated } => {

@@ -16,7 +16,7 @@ use engine::types::Revision;
 use super::header::{Header, HeaderIds};
 use super::lease::scans::{LeaseKeyScan, LeaseListScan};
 use super::maintenance::{self, snapshot::Snapshot};
-use super::{Reply, Stop, replica_of};
+use super::{HandlerStop, Reply, replica_of};
 use crate::version::EtcdVersion;
 
 /// The work that a scan performs, and its progress.
@@ -87,7 +87,7 @@ impl ScanKind {
         now: Instant,
         store: &mut impl ReadStore,
         budget: &mut Budget,
-    ) -> Result<Slice, Stop> {
+    ) -> Result<Slice, HandlerStop> {
         let progress = match self {
             ScanKind::Range(range, ids) => range
                 .advance(&store.view(), budget)?

@@ -73,7 +73,7 @@ pub(super) struct WatchWriter<'a> {
     /// Size in bytes at which a response is split, if the watcher allows fragments.
     pub fragment_len_max: u64,
     pub scratch: &'a mut Vec<u8>,
-    pub call: grpc::CallId,
+    pub call: grpc::CallHandle,
     /// Bytes that may still be written.
     pub capacity: usize,
     pub server: &'a mut Transport,

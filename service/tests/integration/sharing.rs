@@ -6,7 +6,7 @@
 
 use std::task::{Context, Poll, Waker};
 
-use net::grpc::CallId;
+use net::grpc::CallHandle;
 use net::h2::TURN_BYTES;
 use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use service::ConnKind;
@@ -81,7 +81,7 @@ struct Call {
     client: usize,
     stream: u32,
     /// The server's end of a JSON stream, which the test fills.
-    json: Option<CallId>,
+    json: Option<CallHandle>,
     received_bytes: usize,
     waited_steps: usize,
 }

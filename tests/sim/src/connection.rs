@@ -1,6 +1,6 @@
 //! The client's end of a gRPC connection, together with the socket that carries it.
 //!
-//! A [`Connection`] exchanges real HTTP/2 frames with the server, using a [`test_client::Client`]. Simulated
+//! A [`SimulatedConnection`] exchanges real HTTP/2 frames with the server, using a [`test_client::Client`]. Simulated
 //! clients may misbehave: they may leave a message unfinished, withhold flow-control credit, or stop reading
 //! from the socket. The socket has no latency.
 //!
@@ -25,7 +25,7 @@ const SOCKET_BUFFER_BYTES: usize = 8 << 10;
 pub enum Reading {
     /// The client reads its socket and returns flow-control credit at once.
     Eager,
-    /// The client reads its socket, but returns credit only in [`Connection::grant_credit`].
+    /// The client reads its socket, but returns credit only in [`SimulatedConnection::grant_credit`].
     OnRequest,
     /// The client never reads its socket.
     Never,
@@ -71,7 +71,7 @@ impl CallFailure {
 /// A call that the server has ended.
 #[derive(Debug)]
 pub struct EndedCall {
-    /// The value that was passed to [`Connection::begin`].
+    /// The value that was passed to [`SimulatedConnection::begin`].
     pub tag: usize,
     /// The complete response messages that had not been taken yet.
     pub messages: Vec<Bytes>,
@@ -81,7 +81,7 @@ pub struct EndedCall {
 
 /// The client's end of one connection. Calls are identified by their HTTP/2 stream ID.
 #[derive(Debug)]
-pub struct Connection {
+pub struct SimulatedConnection {
     reading: Reading,
     /// The initial flow-control window of each stream, in bytes.
     window: u32,
@@ -101,13 +101,13 @@ pub struct Connection {
     last_stream: Option<u32>,
 }
 
-impl Connection {
+impl SimulatedConnection {
     /// Creates a connection and sends the preface. `window` is the initial window of each stream, in bytes.
-    pub fn new(reading: Reading, window: u32) -> Connection {
+    pub fn new(reading: Reading, window: u32) -> SimulatedConnection {
         let mut client = Client::new(&[(setting::INITIAL_WINDOW_SIZE, window)]);
         // No run receives 2 GiB, so the window of the connection never needs another update.
         client.grant(0, WINDOW_MAX - WINDOW_DEFAULT);
-        Connection {
+        SimulatedConnection {
             reading,
             window,
             client,
@@ -135,7 +135,7 @@ impl Connection {
         stream
     }
 
-    /// Works like [`Connection::begin`], for a call that has no token and asks to fail if the member has no leader.
+    /// Works like [`SimulatedConnection::begin`], for a call that has no token and asks to fail if the member has no leader.
     pub fn begin_with_leader(&mut self, path: &str, tag: usize) -> u32 {
         let stream = self.client.open_call(path, &[("hasleader", "true")]);
         self.on_opened(stream, tag);
@@ -182,7 +182,7 @@ impl Connection {
 
     /// Sends one frame of each waiting stream in turn, for as long as any of them has credit.
     fn send_frames(&mut self) {
-        let Connection { client, unsent, .. } = self;
+        let SimulatedConnection { client, unsent, .. } = self;
         let mut has_sent = true;
         while std::mem::take(&mut has_sent) {
             unsent.retain(|&stream, bodies| {
@@ -250,7 +250,7 @@ impl Connection {
         self.unsent.is_empty() && self.client.output.is_empty()
     }
 
-    /// Records that the server has read the first `bytes` bytes of [`Connection::sent`].
+    /// Records that the server has read the first `bytes` bytes of [`SimulatedConnection::sent`].
     pub fn consume_sent(&mut self, bytes: usize) {
         self.client.output.drain(..bytes);
     }

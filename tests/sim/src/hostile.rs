@@ -13,7 +13,7 @@ use prost::Message;
 use storage::disk::pcg::Pcg;
 
 use crate::call::{Compare, CompareTarget, Keys, Op, Range, Request, Txn};
-use crate::connection::{Connection, Reading};
+use crate::connection::{Reading, SimulatedConnection};
 use crate::{watch_clients, wire};
 
 /// The maximum number of bursts in one attack.
@@ -95,21 +95,24 @@ impl Attack {
     }
 
     /// Returns a new connection, and forgets the calls on the previous one.
-    pub fn connect(&mut self) -> Connection {
+    pub fn connect(&mut self) -> SimulatedConnection {
         (self.streams, self.watch_stream) = (Vec::new(), None);
         // A client that has no window to begin with never receives anything to return credit for.
-        Connection::new(if self.window == 0 { Reading::OnRequest } else { self.reading }, self.window)
+        SimulatedConnection::new(
+            if self.window == 0 { Reading::OnRequest } else { self.reading },
+            self.window,
+        )
     }
 
     /// Sends one burst on `connection`.
-    pub fn send_burst(&mut self, rng: &mut Pcg, connection: &mut Connection) {
+    pub fn send_burst(&mut self, rng: &mut Pcg, connection: &mut SimulatedConnection) {
         self.bursts_left -= 1;
         for _ in 0..1 + rng.below(BURST_REQUESTS_MAX) {
             self.send(self.tactic, rng, connection);
         }
     }
 
-    fn send(&mut self, tactic: Tactic, rng: &mut Pcg, connection: &mut Connection) {
+    fn send(&mut self, tactic: Tactic, rng: &mut Pcg, connection: &mut SimulatedConnection) {
         let padding = |rng: &mut Pcg| vec![b'h'; 1 + rng.below(PADDING_BYTES_MAX) as usize];
         let all = Range { serializable: rng.one_in(2), ..Range::new(Keys::all(), 0) };
         let mut call = |op: Op| {

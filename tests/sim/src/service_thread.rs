@@ -12,7 +12,7 @@ use engine::replica::Fatal;
 use engine::replica::view::ReadStore;
 use service::{ConnId, ConnKind, Dispatcher};
 
-use crate::connection::Connection;
+use crate::connection::SimulatedConnection;
 use crate::http::{self, HttpConnection};
 use crate::scheduler_checker::SchedulerChecker;
 use crate::tasks::Tasks;
@@ -74,7 +74,7 @@ pub struct Socket {
     /// The dispatcher's end.
     pub conn: ConnId,
     /// The client's end.
-    pub client: Connection,
+    pub client: SimulatedConnection,
     /// Whether the thread has run since the client connected. A paused process accepts nothing, so no timer applies
     /// before that.
     is_accepted: bool,
@@ -136,8 +136,8 @@ impl ServiceThread {
         &mut self,
         now: Instant,
         client: ClientId,
-        connect: impl FnOnce() -> Connection,
-    ) -> &mut Connection {
+        connect: impl FnOnce() -> SimulatedConnection,
+    ) -> &mut SimulatedConnection {
         let socket = self.sockets.entry(client).or_insert_with(|| {
             let connections = self.dispatcher.connections_mut();
             let conn = connections.accept(now, ConnKind::Grpc, Some(client.address()));

@@ -17,7 +17,7 @@ use net::pb::mvccpb::{self, event::EventType};
 use prost::Message;
 use storage::disk::pcg::Pcg;
 
-use crate::connection::{CallFailure, Connection, Reading};
+use crate::connection::{CallFailure, Reading, SimulatedConnection};
 use crate::model::{Change, Model};
 use crate::service_thread::{ClientId, ServiceThread};
 use crate::watchers::{WatchEvent, Watcher, random_keys};
@@ -205,8 +205,8 @@ impl Client {
     }
 
     /// Opens a new stream and resumes the watchers of the previous one.
-    fn connect(&mut self, rng: &mut Pcg, compacted: i64) -> Connection {
-        let mut connection = Connection::new(Reading::OnRequest, CREDITS[rng.below(2) as usize]);
+    fn connect(&mut self, rng: &mut Pcg, compacted: i64) -> SimulatedConnection {
+        let mut connection = SimulatedConnection::new(Reading::OnRequest, CREDITS[rng.below(2) as usize]);
         assert_eq!(connection.begin(wire::WATCH, 0), STREAM);
         let resumed = self.watchers.drain(..).map(|(_, watcher)| watcher);
         let watchers: Vec<Watcher> = self.pending.drain(..).chain(resumed).collect();
@@ -217,7 +217,7 @@ impl Client {
     }
 
     /// Occasionally sends a random request, or starts or stops granting credit.
-    fn act(&mut self, rng: &mut Pcg, connection: &mut Connection, revision: i64, compacted: i64) {
+    fn act(&mut self, rng: &mut Pcg, connection: &mut SimulatedConnection, revision: i64, compacted: i64) {
         match rng.below(24) {
             0 if self.watchers.len() + self.pending.len() < WATCHERS_MAX => {
                 let keys = random_keys(rng);
@@ -236,7 +236,7 @@ impl Client {
     }
 
     /// Sends the create request for a new or resumed watcher.
-    fn create(&mut self, connection: &mut Connection, mut watcher: Watcher, compacted: i64) {
+    fn create(&mut self, connection: &mut SimulatedConnection, mut watcher: Watcher, compacted: i64) {
         let filters = [FilterType::Noput, FilterType::Nodelete].into_iter().zip(watcher.filters);
         let request = pb::WatchCreateRequest {
             key: watcher.keys.key.clone(),

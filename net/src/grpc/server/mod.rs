@@ -3,7 +3,7 @@
 
 mod receive;
 
-use super::call::{Call, CallId, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
+use super::call::{Call, CallHandle, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
 use super::deadline::Deadlines;
 use super::frame::{self, PREFIX_LEN};
 use super::gzip;
@@ -11,7 +11,7 @@ use super::http::{HttpRequest, HttpRequests};
 use super::metadata::{Metadata, MethodId, Route};
 use super::stats::{CallStats, CallTimings};
 use super::status::{Code, Status, percent_encoded};
-use crate::h2::{self, Connection, ConnectionError, Reason};
+use crate::h2::{self, ConnectionError, Http2Connection, Reason};
 use crate::hpack::encode::Field;
 use crate::usage::{CallOrigin, ClientInfo};
 use std::collections::{BinaryHeap, VecDeque};
@@ -36,7 +36,7 @@ pub enum Event<'a> {
     /// A call with a single request message has arrived in full. The caller must respond to it.
     Request {
         /// The new call.
-        call: CallId,
+        call: CallHandle,
         /// The method's ID in the route table.
         method: MethodId,
         /// The request headers.
@@ -47,7 +47,7 @@ pub enum Event<'a> {
     /// A call with a stream of request messages has started. The caller must eventually finish it.
     Call {
         /// The new call.
-        call: CallId,
+        call: CallHandle,
         /// The method's ID in the route table.
         method: MethodId,
         /// The request headers.
@@ -56,7 +56,7 @@ pub enum Event<'a> {
     /// A request message arrived on a streaming call.
     Message {
         /// The call that the message belongs to.
-        call: CallId,
+        call: CallHandle,
         /// The method's ID in the route table.
         method: MethodId,
         /// The decompressed request message.
@@ -65,12 +65,12 @@ pub enum Event<'a> {
     /// The client of a streaming call has sent its last message.
     HalfClosed {
         /// The call, which the caller must still finish.
-        call: CallId,
+        call: CallHandle,
     },
     /// The call ended before the caller finished it. Further responses to it are ignored.
     Cancelled {
         /// The call that was cancelled.
-        call: CallId,
+        call: CallHandle,
     },
 }
 
@@ -78,7 +78,7 @@ pub enum Event<'a> {
 #[derive(Debug)]
 pub struct Server {
     config: Config,
-    http: Connection,
+    http: Http2Connection,
     /// The calls, indexed by the slot of their HTTP/2 stream.
     calls: Vec<Call>,
     stats: Rc<CallStats>,
@@ -90,17 +90,17 @@ pub struct Server {
     message_deadlines: Deadlines,
     /// Calls seen in the current input with an incomplete message. They get a message deadline if it is still
     /// incomplete when the input is exhausted.
-    incomplete_calls: Vec<CallId>,
+    incomplete_calls: Vec<CallHandle>,
     /// Aborted calls for which [`Event::Cancelled`] has not been returned yet.
-    cancelled: VecDeque<CallId>,
+    cancelled: VecDeque<CallHandle>,
     /// Requests on this connection that are not gRPC calls.
     http_requests: HttpRequests,
     /// The call whose inbox may contain another complete message.
-    draining: Option<CallId>,
+    draining: Option<CallHandle>,
     /// See [`Server::unanswered_bytes`].
     unanswered_bytes: usize,
     /// The call whose message the last event borrowed from a buffer. The next poll frees that message.
-    borrowed: Option<CallId>,
+    borrowed: Option<CallHandle>,
     /// Buffer for a request message after decompression.
     inflated: Vec<u8>,
     /// Buffer for a response message before compression.
@@ -117,7 +117,7 @@ impl Server {
     pub fn with_stats(config: Config, now: Instant, stats: Rc<CallStats>) -> Server {
         Server {
             config,
-            http: Connection::new(config.http, now),
+            http: Http2Connection::new(config.http, now),
             calls: Vec::new(),
             stats,
             client: Rc::default(),
@@ -160,13 +160,13 @@ impl Server {
     /// Returns the HTTP/2 connection, through which the caller limits the work for the
     /// client's input. It must not be used to read frames or to send responses.
     #[inline]
-    pub fn http(&mut self) -> &mut Connection {
+    pub fn http(&mut self) -> &mut Http2Connection {
         &mut self.http
     }
 
     /// Counts the complete request of a call in [`Self::unanswered_bytes`] until its response begins.
     #[inline]
-    pub fn count_unanswered(&mut self, id: CallId) {
+    pub fn count_unanswered(&mut self, id: CallHandle) {
         if let Some(call) = live_call_mut(&mut self.calls, id).filter(|call| call.unanswered_bytes == 0) {
             call.unanswered_bytes = call.request_bytes + h2::abuse::STREAM_COST_BYTES;
             self.unanswered_bytes += call.unanswered_bytes;
@@ -190,7 +190,7 @@ impl Server {
     /// # Panics
     ///
     /// Panics if a message started with [`Self::begin_message`] is incomplete.
-    pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub fn reply_unary(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         self.send_message(id, encode) && self.finish(id, &Status::OK)
     }
 
@@ -200,7 +200,7 @@ impl Server {
     /// # Panics
     ///
     /// Panics if a message started with [`Self::begin_message`] is incomplete.
-    pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub fn send_message(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(call) = self.start_response(id) else { return false };
         assert!(call.message_left == 0, "the previous message still needs {} bytes", call.message_left);
         if !call.metadata.gzip {
@@ -240,7 +240,7 @@ impl Server {
     /// # Panics
     ///
     /// Panics if the previous message of the call is incomplete.
-    pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+    pub fn begin_message(&mut self, id: CallHandle, len: u64) -> bool {
         if let Err(status) = frame::check_sent_len(len) {
             self.finish(id, &status);
             return false;
@@ -266,7 +266,7 @@ impl Server {
     /// # Panics
     ///
     /// Panics if the message becomes longer than announced.
-    pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub fn push_chunk(&mut self, id: CallHandle, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(call) = live_call_mut(&mut self.calls, id) else { return false };
         let prefix = call.prefix.take();
         let left = &mut call.message_left;
@@ -288,7 +288,7 @@ impl Server {
     ///
     /// If no message has been sent, the response is a single HEADERS frame, as in grpc-go. If a message is
     /// incomplete, the stream is reset instead.
-    pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
+    pub fn finish(&mut self, id: CallHandle, status: &Status) -> bool {
         let Some(call) = live_call_mut(&mut self.calls, id) else { return false };
         call.end(status.code, &self.stats);
         self.unanswered_bytes -= std::mem::take(&mut call.unanswered_bytes);
@@ -310,7 +310,7 @@ impl Server {
     /// only way to convey that code in the middle of a message.
     ///
     /// The client may repeat the call without telling its application, so the call must have had no effect.
-    pub fn refuse(&mut self, id: CallId) {
+    pub fn refuse(&mut self, id: CallHandle) {
         let Some(call) = live_call_mut(&mut self.calls, id) else { return };
         call.end(Code::Unavailable, &self.stats);
         self.unanswered_bytes -= std::mem::take(&mut call.unanswered_bytes);
@@ -327,7 +327,7 @@ impl Server {
     }
 
     /// Sends the response headers for a non-gRPC HTTP request. The first of `fields` must be `:status`.
-    pub fn begin_http_response(&mut self, id: CallId, fields: &[Field<'_>]) {
+    pub fn begin_http_response(&mut self, id: CallHandle, fields: &[Field<'_>]) {
         if self.http.is_writable(id.0) {
             self.http.send_headers(id.0, fields);
         }
@@ -335,18 +335,18 @@ impl Server {
 
     /// Sends part of the body of a non-gRPC HTTP response, and queues what cannot be sent yet. The caller should wait
     /// for [`Self::poll_http_writable`] before it sends another part.
-    pub fn push_http_body(&mut self, id: CallId, part: &[u8]) {
+    pub fn push_http_body(&mut self, id: CallHandle, part: &[u8]) {
         self.http_requests.send(id, part, &mut self.http);
     }
 
     /// Polls until a non-gRPC HTTP response may continue. Returns `false` if its stream has been reset. The task is also
     /// woken if that happens later, or if the server is dropped.
-    pub fn poll_http_writable(&mut self, id: CallId, context: &mut Context<'_>) -> Poll<bool> {
+    pub fn poll_http_writable(&mut self, id: CallHandle, context: &mut Context<'_>) -> Poll<bool> {
         self.http_requests.poll_writable(id, context)
     }
 
     /// Ends a non-gRPC HTTP response and releases the memory accounted for its request.
-    pub fn end_http_response(&mut self, id: CallId) {
+    pub fn end_http_response(&mut self, id: CallHandle) {
         if self.http.is_writable(id.0) {
             self.http.finish(id.0, &[]);
         }
@@ -354,36 +354,36 @@ impl Server {
     }
 
     /// Ends a non-gRPC HTTP request by resetting its stream, so that the client cannot take its response for complete.
-    pub fn reset_http_request(&mut self, id: CallId, reason: Reason) {
+    pub fn reset_http_request(&mut self, id: CallHandle, reason: Reason) {
         self.http.reset(id.0, reason);
         self.http_requests.end(id, &mut self.http);
     }
 
     /// Asks [`Self::poll_writable`] to report the call once it has nothing queued and can send more.
-    pub fn want_writable(&mut self, id: CallId) {
+    pub fn want_writable(&mut self, id: CallHandle) {
         if live_call_mut(&mut self.calls, id).is_some() {
             self.http.want_writable(id.0);
         }
     }
 
     /// Lets the responses of a call take every second turn, however many others wait.
-    pub fn set_urgent(&mut self, id: CallId) {
+    pub fn set_urgent(&mut self, id: CallHandle) {
         self.http.set_urgent(id.0);
     }
 
     /// Sends queued data until it is the turn of a call that has asked to produce some. Returns that call and the number
     /// of bytes that it should send now. A call is reported once each time it is registered.
-    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+    pub fn poll_writable(&mut self) -> Option<(CallHandle, usize)> {
         self.peek_writable()?;
         let (stream, budget) = self.http.poll_writable()?;
-        Some((CallId(stream), budget))
+        Some((CallHandle(stream), budget))
     }
 
     /// Works like [`Self::poll_writable`], but the call keeps its turn, and all others wait behind it.
     #[inline]
-    pub fn peek_writable(&mut self) -> Option<CallId> {
+    pub fn peek_writable(&mut self) -> Option<CallHandle> {
         loop {
-            let id = CallId(self.http.peek_writable()?);
+            let id = CallHandle(self.http.peek_writable()?);
             if self.is_live(id) {
                 return Some(id);
             }
@@ -392,14 +392,14 @@ impl Server {
         }
     }
 
-    /// Returns [`Connection::blocked_position`] for a call.
-    pub fn blocked_position(&mut self, id: CallId) -> Option<u64> {
+    /// Returns [`Http2Connection::blocked_position`] for a call.
+    pub fn blocked_position(&mut self, id: CallHandle) -> Option<u64> {
         self.http.blocked_position(id.0)
     }
 
     /// Returns the number of response bytes queued for the call. A response stream should pause while this is
     /// not 0.
-    pub fn queued(&mut self, id: CallId) -> usize {
+    pub fn queued(&mut self, id: CallHandle) -> usize {
         self.http.queued(id.0)
     }
 
@@ -409,7 +409,7 @@ impl Server {
     }
 
     /// Returns whether the call is still in flight.
-    pub fn is_live(&self, id: CallId) -> bool {
+    pub fn is_live(&self, id: CallHandle) -> bool {
         self.calls.get(id.0.slot()).is_some_and(|call| call.id == id && call.phase != CallPhase::Done)
     }
 
@@ -452,7 +452,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// Returns an error if the connection itself timed out. See [`Connection::handle_timeout`].
+    /// Returns an error if the connection itself timed out. See [`Http2Connection::handle_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
         self.http.handle_timeout(now)?;
         let mut ended = 0;
@@ -488,7 +488,7 @@ impl Server {
             && count < count_max
             && let Some((_, id)) = calls.pop()
         {
-            let id = CallId::from_u64(id);
+            let id = CallHandle::from_u64(id);
             // A call is otherwise counted only once its request is complete, but operators must see this failure.
             if let Some(call) = live_call(&self.calls, id).filter(|call| call.phase == CallPhase::Receiving) {
                 self.stats.on_started(call.method);
@@ -509,7 +509,7 @@ impl Server {
 
     /// Returns the next aborted call that has not been reported, without waiting for more input. The call is
     /// then not reported as [`Event::Cancelled`].
-    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+    pub fn poll_cancelled(&mut self) -> Option<CallHandle> {
         self.cancelled.pop_front()
     }
 
@@ -570,13 +570,13 @@ impl Server {
     /// Returns whether a response of `len` bytes can be sent without queueing, or is small enough for
     /// queueing not to matter. Other responses should be sent in chunks, because queued data occupies memory.
     #[inline]
-    pub fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
-        len <= SMALL_RESPONSE_BYTES_MAX || self.http.send_capacity(id.0) >= PREFIX_LEN + len
+    pub fn can_send_unchunked(&mut self, id: CallHandle, len: usize) -> bool {
+        len <= UNSPLIT_RESPONSE_BYTES_MAX || self.http.send_capacity(id.0) >= PREFIX_LEN + len
     }
 
     /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It is part of
     /// [`Self::memory_bytes`] until it is set again or the call ends.
-    pub fn charge(&mut self, id: CallId, bytes: usize) {
+    pub fn charge(&mut self, id: CallHandle, bytes: usize) {
         if let Some(call) = live_call_mut(&mut self.calls, id)
             && call.charged_bytes != bytes
         {
@@ -586,30 +586,30 @@ impl Server {
     }
 
     /// Returns the request headers of a call, or `None` if the call has ended.
-    pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
+    pub fn metadata(&mut self, id: CallHandle) -> Option<&Metadata> {
         live_call_mut(&mut self.calls, id).map(|call| &call.metadata)
     }
 
     /// Returns the method of a call, or `None` if the call has ended.
-    pub fn method(&self, id: CallId) -> Option<MethodId> {
+    pub fn method(&self, id: CallHandle) -> Option<MethodId> {
         live_call(&self.calls, id).map(|call| call.method)
     }
 
     /// Returns whether a message started with [`Self::begin_message`] is incomplete. No status can be sent
     /// until it is complete.
-    pub fn is_sending_message(&self, id: CallId) -> bool {
+    pub fn is_sending_message(&self, id: CallHandle) -> bool {
         live_call(&self.calls, id).is_some_and(|call| call.message_left > 0)
     }
 
     /// Returns the timings of a call for the caller to update, or `None` if the call has ended.
     #[inline]
-    pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+    pub fn timings(&mut self, id: CallHandle) -> Option<&mut CallTimings> {
         live_call_mut(&mut self.calls, id).map(|call| &mut call.timings)
     }
 
     /// Returns the user and key of a call for the caller to update, or `None` if the call has ended.
     #[inline]
-    pub fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
+    pub fn origin(&mut self, id: CallHandle) -> Option<&mut CallOrigin> {
         live_call_mut(&mut self.calls, id).map(|call| &mut call.origin)
     }
 
@@ -627,7 +627,7 @@ impl Server {
 
     /// Sends the response headers if they have not been sent yet, and returns the call. Returns `None` if the
     /// call has ended.
-    fn start_response(&mut self, id: CallId) -> Option<&mut Call> {
+    fn start_response(&mut self, id: CallHandle) -> Option<&mut Call> {
         let call = live_call_mut(&mut self.calls, id)?;
         if !call.headers_sent {
             call.headers_sent = true;
@@ -642,7 +642,7 @@ impl Server {
     }
 
     /// Ends a call with `status`, and queues an [`Event::Cancelled`] if the call had been reported.
-    pub fn abort(&mut self, id: CallId, status: &Status) {
+    pub fn abort(&mut self, id: CallHandle, status: &Status) {
         let reported = live_call(&self.calls, id).is_some_and(|call| call.phase == CallPhase::Reported);
         if self.finish(id, status) && reported {
             self.cancelled.push_back(id);
@@ -652,8 +652,8 @@ impl Server {
 
 /// Sends a Trailers-Only response: a single HEADERS frame that includes the status.
 fn finish_trailers_only(
-    http: &mut Connection,
-    id: CallId,
+    http: &mut Http2Connection,
+    id: CallHandle,
     http_status: &[u8],
     content_type: &[u8],
     status: &Status,
@@ -665,7 +665,7 @@ fn finish_trailers_only(
 
 /// Responds with a text body for a person using a browser or `curl`. A gRPC client still finds the status in
 /// the trailers.
-fn finish_with_explanation(http: &mut Connection, id: CallId, http_status: &[u8], status: &Status) {
+fn finish_with_explanation(http: &mut Http2Connection, id: CallHandle, http_status: &[u8], status: &Status) {
     http.send_headers(id.0, &[(":status", http_status), ("content-type", b"text/plain; charset=utf-8")]);
     http.send_data(id.0, |out| out.extend_from_slice(EXPLANATION));
     http.finish(id.0, &trailers(status, &percent_encoded(&status.message)));
@@ -686,6 +686,6 @@ const EXPIRED_CALLS_MAX: usize = 4096;
 const DEFLATE_UNITS: usize = 256;
 
 /// Size up to which a response is always sent in one piece, even if it has to be queued.
-const SMALL_RESPONSE_BYTES_MAX: usize = 512;
+const UNSPLIT_RESPONSE_BYTES_MAX: usize = 512;
 
 pub(super) const DEADLINE_TEXT: &str = "context deadline exceeded";

@@ -4,7 +4,7 @@
 //! split across frames, follow another message in the same frame, or are compressed go through a per-call
 //! buffer, the *inbox*.
 
-use super::super::call::{Call, CallId, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
+use super::super::call::{Call, CallHandle, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
 use super::super::frame::{self, PREFIX_LEN, Parsed};
 use super::super::gzip;
 use super::super::metadata::{self, MethodKind, RpcError};
@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 
 /// An [`Event`] that does not yet borrow from the server.
 pub(super) enum ReadyEvent<'i> {
-    Request(CallId, MessageLocation<'i>),
-    Call(CallId),
-    Message(CallId, MessageLocation<'i>),
-    HalfClosed(CallId),
-    Cancelled(CallId),
+    Request(CallHandle, MessageLocation<'i>),
+    Call(CallHandle),
+    Message(CallHandle, MessageLocation<'i>),
+    HalfClosed(CallHandle),
+    Cancelled(CallHandle),
 }
 
 /// The buffer that holds a received message.
@@ -65,12 +65,12 @@ impl Server {
                     return Ok(None);
                 }
                 Some(h2::Event::Headers { stream, end_stream }) => {
-                    self.on_headers(now, CallId(stream), end_stream)
+                    self.on_headers(now, CallHandle(stream), end_stream)
                 }
                 Some(h2::Event::Data { stream, payload, end_stream }) => {
-                    self.on_data(CallId(stream), payload, end_stream)
+                    self.on_data(CallHandle(stream), payload, end_stream)
                 }
-                Some(h2::Event::Reset { stream }) => self.on_reset(CallId(stream)),
+                Some(h2::Event::Reset { stream }) => self.on_reset(CallHandle(stream)),
             };
             if ready.is_some() {
                 return Ok(ready);
@@ -78,7 +78,7 @@ impl Server {
         }
     }
 
-    fn on_headers<'i>(&mut self, now: Instant, id: CallId, end_stream: bool) -> Option<ReadyEvent<'i>> {
+    fn on_headers<'i>(&mut self, now: Instant, id: CallHandle, end_stream: bool) -> Option<ReadyEvent<'i>> {
         let slot = id.0.slot();
         if slot == self.calls.len() {
             if slot == 0 {
@@ -174,9 +174,9 @@ impl Server {
     }
 
     /// Adds a heap entry for the deadline of the call's incomplete message.
-    fn add_message_deadline(&mut self, due: Instant, id: CallId) {
+    fn add_message_deadline(&mut self, due: Instant, id: CallHandle) {
         let (calls, http_requests) = (&self.calls, &self.http_requests);
-        let is_waiting = |id: CallId| match live_call(calls, id) {
+        let is_waiting = |id: CallHandle| match live_call(calls, id) {
             Some(call) => call.has_timer || call.phase == CallPhase::Receiving,
             None => http_requests.is_incomplete(id),
         };
@@ -224,17 +224,17 @@ impl Server {
         ended > 0
     }
 
-    fn set_deadline(&mut self, now: Instant, id: CallId, timeout: Duration) {
+    fn set_deadline(&mut self, now: Instant, id: CallHandle, timeout: Duration) {
         let Some(at) = now.checked_add(timeout) else { return };
         if timeout < TIMEOUT_MIN {
             return self.abort(id, &Status::new(Code::DeadlineExceeded, DEADLINE_TEXT));
         }
         let calls = &self.calls;
-        let is_live = |id: CallId| live_call(calls, id).is_some();
+        let is_live = |id: CallHandle| live_call(calls, id).is_some();
         self.deadlines.add(at, id, self.http.stream_count(), is_live);
     }
 
-    fn on_data<'i>(&mut self, id: CallId, payload: &'i [u8], end_stream: bool) -> Option<ReadyEvent<'i>> {
+    fn on_data<'i>(&mut self, id: CallHandle, payload: &'i [u8], end_stream: bool) -> Option<ReadyEvent<'i>> {
         let Some(call) = live_call_mut(&mut self.calls, id) else {
             // This is the body of a non-gRPC HTTP request. Base64 makes JSON a third longer than the protobuf
             // message, and field names add more.
@@ -266,7 +266,7 @@ impl Server {
         None
     }
 
-    pub(super) fn on_reset<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
+    pub(super) fn on_reset<'i>(&mut self, id: CallHandle) -> Option<ReadyEvent<'i>> {
         let Some(call) = live_call_mut(&mut self.calls, id) else {
             self.http_requests.end(id, &mut self.http);
             return None;
@@ -279,7 +279,7 @@ impl Server {
     }
 
     /// Returns the next event from a call's inbox: a complete message, or the end of the request stream.
-    fn next_message<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
+    fn next_message<'i>(&mut self, id: CallHandle) -> Option<ReadyEvent<'i>> {
         let call = live_call_mut(&mut self.calls, id)?;
         if call.kind == MethodKind::OneMessage && call.phase == CallPhase::Reported {
             return None;
@@ -320,7 +320,7 @@ impl Server {
 
     /// Handles an inbox without a complete message. Waits for more data if the request is still open, and
     /// otherwise reports the end of the stream or fails the call.
-    fn on_incomplete<'i>(&mut self, id: CallId) -> Option<ReadyEvent<'i>> {
+    fn on_incomplete<'i>(&mut self, id: CallHandle) -> Option<ReadyEvent<'i>> {
         let call = live_call_mut(&mut self.calls, id)?;
         // grpc-go reads the prefix and the message separately, and treats EOF within the prefix as a normal
         // end of the stream.
@@ -343,7 +343,7 @@ impl Server {
         None
     }
 
-    fn inflate(&mut self, id: CallId, message: Range<usize>) -> Result<(), Status> {
+    fn inflate(&mut self, id: CallHandle, message: Range<usize>) -> Result<(), Status> {
         let call = &self.calls[id.0.slot()];
         if !call.metadata.gzip {
             let text = "grpc: compressed flag set with identity or empty encoding";
@@ -370,8 +370,8 @@ impl Server {
 
     /// Converts `ready` into an [`Event`] that borrows from the server.
     pub(super) fn borrow_event<'s, 'i: 's>(&'s self, ready: ReadyEvent<'i>) -> Event<'s> {
-        let call_of = |id: CallId| &self.calls[id.0.slot()];
-        let bytes = |id: CallId, location: MessageLocation<'i>| match location {
+        let call_of = |id: CallHandle| &self.calls[id.0.slot()];
+        let bytes = |id: CallHandle, location: MessageLocation<'i>| match location {
             MessageLocation::Input(message) => message,
             MessageLocation::Inbox(range) => &call_of(id).inbox[range],
             MessageLocation::Inflated => &self.inflated[..],

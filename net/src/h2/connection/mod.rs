@@ -54,7 +54,7 @@ impl Default for Config {
 /// An action of the peer that the caller must handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event<'a> {
-    /// The peer opened a stream. [`Connection::fields`] returns its headers until the next poll.
+    /// The peer opened a stream. [`Http2Connection::fields`] returns its headers until the next poll.
     Headers {
         /// The new stream.
         stream: StreamKey,
@@ -80,7 +80,7 @@ pub enum Event<'a> {
 
 /// The server side of one HTTP/2 connection. The [module documentation](super) describes how to drive it.
 #[derive(Debug)]
-pub struct Connection {
+pub struct Http2Connection {
     config: Config,
     phase: Phase,
     decoder: Decoder,
@@ -93,7 +93,7 @@ pub struct Connection {
     recv_window: RecvWindow,
     /// Whether the streams have been given the largest receive window.
     has_large_stream_windows: bool,
-    /// The units of work that may still be spent on input; see [`Connection::work_left`].
+    /// The units of work that may still be spent on input; see [`Http2Connection::work_left`].
     work_left: i64,
     /// Used only if [`Config::serves_http`] is set.
     frame_reader: FrameReader,
@@ -147,9 +147,9 @@ struct PartialHeaders {
     continuations: u32,
 }
 
-impl Connection {
+impl Http2Connection {
     /// Creates the state for a newly accepted connection. The output already contains the server's SETTINGS.
-    pub fn new(config: Config, now: Instant) -> Connection {
+    pub fn new(config: Config, now: Instant) -> Http2Connection {
         let mut sender = Sender::new();
         let window = if config.serves_http {
             settings::put_net_http(&mut sender.out.buf, config.max_concurrent_streams);
@@ -158,7 +158,7 @@ impl Connection {
             settings::put_grpc_go(&mut sender.out.buf, config.max_concurrent_streams);
             settings::WINDOW_DEFAULT
         };
-        Connection {
+        Http2Connection {
             config,
             phase: Phase::Preface,
             decoder: Decoder::new(),

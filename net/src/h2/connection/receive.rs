@@ -8,10 +8,10 @@ use super::super::frame::{self, Frame, flag, kind};
 use super::super::stream::{State, StreamKey, Streams};
 use super::super::{request, settings};
 use super::{
-    BYTES_PER_UNIT, Connection, Event, MEASURING_PING, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown,
+    BYTES_PER_UNIT, Event, Http2Connection, MEASURING_PING, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown,
 };
 
-impl Connection {
+impl Http2Connection {
     pub(super) fn on_frame<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
         if self.phase == Phase::Settings && (frame.kind != kind::SETTINGS || frame.has(flag::ACK)) {
             return connection_error(Reason::ProtocolError, "first frame is not SETTINGS");

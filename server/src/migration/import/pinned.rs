@@ -33,11 +33,11 @@ const DEPTH_MAX: usize = 64;
 pub(super) struct PinnedPages(BTreeMap<u64, Vec<u8>>);
 
 /// Ends a traversal. The cause does not matter, because the real read of a damaged page finds it again.
-struct Stop;
+struct TraversalEnded;
 
-impl From<read::Error> for Stop {
-    fn from(_: read::Error) -> Stop {
-        Stop
+impl From<read::Error> for TraversalEnded {
+    fn from(_: read::Error) -> TraversalEnded {
+        TraversalEnded
     }
 }
 
@@ -82,11 +82,11 @@ impl PinnedPages {
         };
         if let Ok(database) = Database::open(&read_at, len, true) {
             for bucket in database.bucket_names().filter(|name| *name != b"key") {
-                let _ = database.for_each_row(bucket, |_, _| Ok::<_, Stop>(()));
+                let _ = database.for_each_row(bucket, |_, _| Ok::<_, TraversalEnded>(()));
             }
             // A traversal first reads the root page. It reads nothing if the bucket is stored in its parent.
             let position = reads.borrow().len();
-            let _ = database.for_each_row("key", |_, _| Err(Stop));
+            let _ = database.for_each_row("key", |_, _| Err(TraversalEnded));
             let root = reads.borrow().get(position).map(|(offset, page)| (*offset, page.len() as u64));
             // The first leaves need no copy, and the root is read again with the last path.
             reads.borrow_mut().truncate(position);

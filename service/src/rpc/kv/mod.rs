@@ -29,7 +29,7 @@ use super::header::{Header, HeaderIds};
 use super::plan::field;
 use super::records::{RecordRef, Records};
 use super::scan::ScanKind;
-use super::{Action, Condition, Context, Reply, Stage, Stop, Submission};
+use super::{Action, Condition, Context, HandlerStop, Reply, Stage, Submission};
 use crate::error::RpcError;
 
 /// Maximum size in bytes of a record list or a previous value that [`encode_small`] accepts.
@@ -76,7 +76,11 @@ impl Read<'_> {
 ///
 /// Stops if the request is invalid or not permitted, if its revision is not available, or on a cache miss.
 #[inline]
-pub fn read(context: &Context<'_>, read: &Read<'_>, store: &impl ReadStore) -> Result<Action<'static>, Stop> {
+pub fn read(
+    context: &Context<'_>,
+    read: &Read<'_>,
+    store: &impl ReadStore,
+) -> Result<Action<'static>, HandlerStop> {
     if context.stage == Stage::New {
         read.check(context.config.txn_ops_max)?;
         if !read.is_serializable() {
@@ -118,7 +122,7 @@ pub fn write<'a>(
     write: Write<'a>,
     is_validated: bool,
     replica: &mut Replica,
-) -> Result<Action<'a>, Stop> {
+) -> Result<Action<'a>, HandlerStop> {
     if let QuotaCheck::MustWait { cost_bytes } = replica.space_mut().check_quota(context.now, &write)? {
         return Ok(Action::Await(Condition::Room(cost_bytes)));
     }

@@ -25,7 +25,7 @@ use prost::Message;
 
 use super::header::Header;
 use super::scan::ScanKind;
-use super::{Action, Condition, Context, Stage, Stop, Submission, kv};
+use super::{Action, Condition, Context, HandlerStop, Stage, Submission, kv};
 use scans::{LeaseKeyScan, LeaseListScan};
 
 /// Handles `LeaseGrant`.
@@ -33,13 +33,13 @@ pub(super) fn grant(
     context: &Context<'_>,
     message: &[u8],
     replica: &mut Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     let (id, ttl) = decode_grant(message)?;
     kv::write(context, Write::LeaseGrant(replica.leases_mut().prepare_grant(id, ttl)), true, replica)
 }
 
 /// Handles `LeaseRevoke`.
-pub(super) fn revoke(message: &[u8]) -> Result<Action<'static>, Stop> {
+pub(super) fn revoke(message: &[u8]) -> Result<Action<'static>, HandlerStop> {
     Ok(Action::Submit(Submission::Write(Write::LeaseRevoke(decode_revoke(message)?))))
 }
 
@@ -48,7 +48,7 @@ pub(super) fn list(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_authenticated(context.caller.principal())?;
     decode_leases(message)?;
     Ok(Action::Scan(ScanKind::Leases(Box::new(LeaseListScan::new(context.caller.clone())))))
@@ -60,7 +60,7 @@ pub(super) fn time_to_live(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     // The scan checks the permission for each key that it lists.
     replica.auth().check_authenticated(context.caller.principal())?;
     let (id, wants_keys) = decode_time_to_live(message)?;

@@ -15,7 +15,7 @@ use engine::types::LeaseId;
 
 use super::{AttachedKeys, encode_time_to_live, push_lease};
 use crate::authn::Caller;
-use crate::rpc::Stop;
+use crate::rpc::HandlerStop;
 use crate::rpc::header::Header;
 
 /// A `LeaseTimeToLive` response in preparation, whose attached keys are collected by a scan.
@@ -46,7 +46,7 @@ impl LeaseKeyScan {
         now: Instant,
         replica: &Replica,
         budget: &mut Budget,
-    ) -> Result<Progress<Vec<u8>>, Stop> {
+    ) -> Result<Progress<Vec<u8>>, HandlerStop> {
         let LeaseKeyScan { id, caller, last_key, keys, .. } = self;
         let start = last_key.clone();
         let mut allowed: Result<(), ApiError> = Ok(());
@@ -110,7 +110,7 @@ impl LeaseListScan {
         &mut self,
         replica: &Replica,
         budget: &mut Budget,
-    ) -> Result<Progress<Vec<u8>>, Stop> {
+    ) -> Result<Progress<Vec<u8>>, HandlerStop> {
         while self.response.is_empty() && budget.0 > 0 {
             budget.pay(LEASE_COST);
             let Some(id) = replica.view().lease_after(self.last)? else {

@@ -29,7 +29,7 @@ use prost::Message;
 
 use super::header::{Header, HeaderIds};
 use super::scan::ScanKind;
-use super::{Action, Condition, Context, Job, Reply, Stage, Stop, Submission};
+use super::{Action, Condition, Context, HandlerStop, Job, Reply, Stage, Submission};
 use crate::error::RpcError;
 use crate::rpc::health_report::{conditions, member_health};
 use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
@@ -41,7 +41,7 @@ pub(super) fn alarm(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     let alarm = decode_alarm(message)?;
     let is_unknown_user = context.caller.user_name().is_some_and(|name| !replica.auth().has_user(name));
     if alarm.action != AlarmAction::Get || !is_unknown_user {
@@ -60,7 +60,7 @@ pub(super) fn status(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_authenticated(context.caller.principal())?;
     let raft = replica.raft();
     let info = StatusInfo {
@@ -94,13 +94,13 @@ pub(super) fn status(
 /// Handles `Defragment`. Reclaim frees space continuously, so the call only waits until the space of everything
 /// compacted so far has been freed. It waits even if reclaim has finished, because a waiting call makes reclaim
 /// do the work that it has postponed. It fails if the disk is full and reclaim cannot change that.
-pub(super) fn defragment(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, Stop> {
+pub(super) fn defragment(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     Ok(Action::Defer(Job::Reclaim(replica.store().published_state().compacted)))
 }
 
 /// Handles `Hash`. The result is that of `HashKV` at the current revision, so it covers neither leases nor users.
-pub(super) fn hash(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, Stop> {
+pub(super) fn hash(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     let task = Box::new(HashTask::new(&replica.view(), 0)?);
     Ok(Action::Scan(ScanKind::Hash(task, HeaderIds::of(replica), encode_hash)))
@@ -112,7 +112,7 @@ pub(super) fn hash_kv(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     let (revision, view) = (decode_hash_kv(message)?, replica.view());
     Ok(match replica.integrity().compaction_hash(revision) {
@@ -131,7 +131,7 @@ pub(super) fn snapshot(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     snapshot::decode(message)?;
     Ok(Action::Scan(ScanKind::SnapshotLeases(Box::default(), context.config.etcd_version)))
@@ -161,7 +161,7 @@ pub(super) fn move_leader(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     Ok(Action::Submit(Submission::MoveLeader(MemberId(decode_move_leader(message)?))))
 }
@@ -171,7 +171,7 @@ pub(super) fn downgrade(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
-) -> Result<Action<'static>, Stop> {
+) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     Ok(Action::message(encode_downgrade(Header::current(replica), message, context.config.etcd_version)?))
 }

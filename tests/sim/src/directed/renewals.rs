@@ -10,7 +10,7 @@ use net::pb::etcdserverpb as pb;
 use super::Scenario;
 use super::script::{Script, Step, violation};
 use crate::call::Request;
-use crate::connection::{Connection, Reading};
+use crate::connection::{Reading, SimulatedConnection};
 use crate::network::NetworkProfile;
 use crate::service_thread::ClientId;
 use crate::wire;
@@ -120,8 +120,8 @@ impl RenewalStream {
 }
 
 /// Returns the client's connection to the last thread of `node`, which is a frontend thread if there is one.
-fn connection<'a>(script: &'a mut Script<'_>, node: usize) -> &'a mut Connection {
+fn connection<'a>(script: &'a mut Script<'_>, node: usize) -> &'a mut SimulatedConnection {
     let thread = script.world.settings().frontends;
     let (server, now) = script.world.wake_thread(node, thread);
-    server.connection(now, ClientId::Scripted(0), || Connection::new(Reading::Eager, 1 << 20))
+    server.connection(now, ClientId::Scripted(0), || SimulatedConnection::new(Reading::Eager, 1 << 20))
 }

@@ -12,7 +12,7 @@ use raft::Payload;
 use super::Scenario;
 use super::script::{Script, ScriptError, Step, id, put, violation};
 use crate::call::{Keys, Op, Range, Request};
-use crate::connection::{CallFailure, Connection, EndedCall, Reading};
+use crate::connection::{CallFailure, EndedCall, Reading, SimulatedConnection};
 use crate::service_thread::ClientId;
 use crate::wire;
 use crate::world::holds::HoldId;
@@ -166,7 +166,9 @@ fn call(
 ) -> Step<EndedCall> {
     let index = script.world.threads(node).len() - 1;
     let (thread, now) = script.world.wake_thread(node, index);
-    thread.connection(now, client, || Connection::new(Reading::Eager, WINDOW_BYTES)).call(path, 0, &message);
+    thread
+        .connection(now, client, || SimulatedConnection::new(Reading::Eager, WINDOW_BYTES))
+        .call(path, 0, &message);
     script.settle()?;
     script.world.release(held);
     for _ in 0..20 {

@@ -9,7 +9,7 @@ use service::route::{ROUTES, Route, RpcKind};
 
 use super::messages::random_request;
 use super::{Place, Run, ensure};
-use crate::connection::{Connection, Reading};
+use crate::connection::{Reading, SimulatedConnection};
 use crate::http::{self, HttpConnection};
 use crate::service_thread::ClientId;
 use crate::world::{RunError, World};
@@ -142,7 +142,7 @@ impl Attacker {
             let id = ClientId::Hostile(self.index, self.grpc.len());
             self.grpc.push((place, id));
             let window = if tactic.reading == Reading::OnRequest { 0 } else { 1 << 20 };
-            let connection = thread.connection(now, id, || Connection::new(tactic.reading, window));
+            let connection = thread.connection(now, id, || SimulatedConnection::new(tactic.reading, window));
             connection.set_token(token);
             let mut open_stream = None;
             for _ in 0..tactic.requests {

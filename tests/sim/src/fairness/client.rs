@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::writes::LARGEST_REQUEST_UNITS;
 use super::{Place, Run, WAIT_MAX, ensure};
-use crate::connection::{Connection, EndedCall, Reading};
+use crate::connection::{EndedCall, Reading, SimulatedConnection};
 use crate::service_thread::{ClientId, ServiceThread};
 use crate::world::{RunError, World};
 use crate::{http, wire};
@@ -238,15 +238,16 @@ impl Client<'_, '_> {
         ClientId::Scripted(self.index)
     }
 
-    fn write<T>(&self, place: Place, action: impl FnOnce(&mut Connection) -> T) -> T {
+    fn write<T>(&self, place: Place, action: impl FnOnce(&mut SimulatedConnection) -> T) -> T {
         let mut world = self.run.world();
         let (thread, now) = world.wake_thread(place.node, place.thread);
-        let connection = thread.connection(now, self.id(), || Connection::new(Reading::Eager, WINDOW));
+        let connection =
+            thread.connection(now, self.id(), || SimulatedConnection::new(Reading::Eager, WINDOW));
         connection.set_token(self.token.as_deref());
         action(connection)
     }
 
-    fn connection<'a>(&self, world: &'a mut World, place: Place) -> &'a mut Connection {
+    fn connection<'a>(&self, world: &'a mut World, place: Place) -> &'a mut SimulatedConnection {
         let socket = world.threads(place.node)[place.thread].sockets.get_mut(&self.id());
         &mut socket.expect("a run ends when the server closes an ordinary connection").client
     }

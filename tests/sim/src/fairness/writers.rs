@@ -20,7 +20,7 @@ use super::client::{Bound, Client};
 use super::writes::{self, Flood, LARGEST_REQUEST_UNITS};
 use super::{Place, Run, attacker, ensure, run_script, scripts};
 use crate::cluster;
-use crate::connection::{Connection, Reading};
+use crate::connection::{Reading, SimulatedConnection};
 use crate::network::NetworkProfile;
 use crate::outcome::Outcome;
 use crate::seeds::RunReport;
@@ -192,7 +192,7 @@ impl Episode<'_, '_> {
             let (place, id) =
                 (Place { thread: thread_index, ..target }, ClientId::Hostile(index, self.number));
             let (thread, now) = world.wake_thread(place.node, place.thread);
-            let connection = thread.connection(now, id, || Connection::new(Reading::Eager, 1 << 20));
+            let connection = thread.connection(now, id, || SimulatedConnection::new(Reading::Eager, 1 << 20));
             connection.set_token(token);
             for (path, message) in part {
                 connection.call(path, 0, message);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use storage::disk::pcg::Pcg;
 
-use crate::connection::{Connection, Reading};
+use crate::connection::{Reading, SimulatedConnection};
 use crate::service_thread::ClientId;
 use crate::world::World;
 
@@ -29,13 +29,13 @@ pub(super) struct Channel {
 
 impl Channel {
     /// Returns the client's end of the connection, or `None` if it has been closed.
-    pub(super) fn read(self, world: &mut World) -> Option<&mut Connection> {
+    pub(super) fn read(self, world: &mut World) -> Option<&mut SimulatedConnection> {
         world.replica_of(self.node)?;
         world.threads(self.node)[self.thread].sockets.get_mut(&self.id).map(|socket| &mut socket.client)
     }
 
     /// Works like [`Channel::read`], and wakes the thread, because the client is about to write.
-    pub(super) fn write(self, world: &mut World) -> Option<&mut Connection> {
+    pub(super) fn write(self, world: &mut World) -> Option<&mut SimulatedConnection> {
         self.read(world)?;
         world.wake_thread(self.node, self.thread);
         self.read(world)
@@ -120,7 +120,7 @@ impl Balancer {
                     self.dial_count += 1;
                     let id = ClientId::Balanced(self.client, self.dial_count);
                     let (server, now) = world.wake_thread(endpoint.node, thread);
-                    server.connection(now, id, || Connection::new(Reading::Eager, WINDOW));
+                    server.connection(now, id, || SimulatedConnection::new(Reading::Eager, WINDOW));
                     State::Connecting(Channel { node: endpoint.node, opened_at: world.elapsed(), thread, id })
                 }
                 State::Connecting(channel) => match channel.read(world) {

@@ -8,7 +8,7 @@ use net::h2::Reason;
 use super::{Event, Node, Process, ReopenStage, RunError, World};
 use crate::call::{Reply, Request};
 use crate::checker::is_outcome_unknown;
-use crate::connection::{CallFailure, Connection, EndedCall, Reading};
+use crate::connection::{CallFailure, EndedCall, Reading, SimulatedConnection};
 use crate::coverage::CoveragePoint;
 use crate::service_thread::ClientId;
 use crate::{memory_checker, wire};
@@ -130,7 +130,7 @@ impl World {
         let window = WINDOWS[self.service_rng.below(WINDOWS.len() as u64) as usize];
         let (path, message) = wire::encode(&request);
         self.process().threads[thread]
-            .connection(now, ClientId::Kv(client), || Connection::new(Reading::Eager, window))
+            .connection(now, ClientId::Kv(client), || SimulatedConnection::new(Reading::Eager, window))
             .call(path, call, &message);
         if let Some(client_timeout) = self.settings.client_timeout {
             self.schedule(client_timeout, Event::ClientTimeout(client, call));

@@ -17,7 +17,7 @@ use storage::pager;
 
 use super::{Node, Process, RunError, World};
 use crate::call::{Keys, Op, Range, Reply, Request};
-use crate::connection::{Connection, EndedCall, Reading};
+use crate::connection::{EndedCall, Reading, SimulatedConnection};
 use crate::dump::{Dump, DumpError, DumpReader};
 use crate::service_thread::ClientId;
 use crate::watch_clients::serves_watchers;
@@ -336,7 +336,7 @@ impl World {
         let request = Request::Op(Op::Range(range.clone()));
         let (path, message) = wire::encode(&request);
         self.process().threads[0]
-            .connection(now, ClientId::Inspector, || Connection::new(Reading::Eager, READ_WINDOW))
+            .connection(now, ClientId::Inspector, || SimulatedConnection::new(Reading::Eager, READ_WINDOW))
             .call(path, 0, &message);
         self.run_once()?;
         loop {
