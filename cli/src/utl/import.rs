@@ -1,12 +1,13 @@
 //! `kontiki utl delete-etcd-files`, which follows an import of etcd's data.
 
 use server::datadir::{DataDir, LOCK_WAIT};
-use server::migration::import::ImportError;
+use server::migration::import::{self, ImportError};
 
 use super::member::DirArgs;
 
 /// Deletes etcd's files, and returns the report to print.
 pub(super) fn delete_etcd_files(dirs: &DirArgs) -> Result<String, ImportError> {
-    DataDir::open(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?.delete_etcd_files()?;
+    let dir = DataDir::open(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
+    import::delete_etcd_files(&dir)?;
     Ok(format!("Deleted etcd's files in {}.\n", dirs.data_dir.display()))
 }

@@ -26,6 +26,7 @@ use crate::config::{Config, TlsInfo};
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
 use crate::migration::import::{ImportPreview, import};
+use crate::migration::rollback;
 use crate::process::reexec::{inherited_listing, was_reexeced};
 use crate::process::signals::Signals;
 use crate::telemetry::cluster_events::log_data_loss;
@@ -237,7 +238,7 @@ fn lock_data_dir(config: &Config, new_identity: Option<Identity>) -> Result<Data
     let wal_dir = config.wal_dir.as_deref();
     match new_identity {
         None => DataDir::open(&config.data_dir, wal_dir, LOCK_WAIT).and_then(|dir| {
-            dir.restore_guard().and_then(|()| dir.remove_unfinished_rollback()).map(|()| dir)
+            dir.restore_guard().and_then(|()| rollback::remove_unfinished(&dir)).map(|()| dir)
         }),
         Some(identity) => DataDir::create(&config.data_dir, wal_dir, identity),
     }

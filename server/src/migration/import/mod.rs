@@ -324,49 +324,42 @@ pub(super) fn undo(paths: &Paths) -> Result<(), DataDirError> {
     remove_own_files(paths, Evidence::Operator)
 }
 
-/// See [`DataDir::is_rollback_open`]. The server may be running in `member`.
+/// Returns whether the member in the directory `member` was imported from etcd and has promised nothing since, so that
+/// etcd's files are still up to date. The server may be running in it.
 pub(super) fn is_rollback_open(member: &Path) -> bool {
     member.join(FileName::RollbackOpen.path()).exists()
 }
 
-impl DataDir {
-    /// Returns whether the member was imported from etcd and has promised nothing since, so that etcd's files
-    /// are still up to date.
-    pub fn is_rollback_open(&self) -> bool {
-        is_rollback_open(&self.path)
+/// Deletes the files of etcd that the import has kept.
+///
+/// # Errors
+///
+/// Returns [`ImportError::NotImported`] if there are no such files, [`ImportError::RollbackOpen`] if
+/// Kontiki has not used the imported data yet, and another error if a file operation fails. Calling it
+/// again completes the work.
+pub fn delete_etcd_files(dir: &DataDir) -> Result<(), ImportError> {
+    let snap = dir.path().join(ETCD_SNAP);
+    if !snap.is_dir() {
+        return Err(ImportError::NotImported(dir.path().to_owned()));
     }
-
-    /// Deletes the files of etcd that the import has kept.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ImportError::NotImported`] if there are no such files, [`ImportError::RollbackOpen`] if
-    /// Kontiki has not used the imported data yet, and another error if a file operation fails. Calling it
-    /// again completes the work.
-    pub fn delete_etcd_files(&self) -> Result<(), ImportError> {
-        let snap = self.path.join(ETCD_SNAP);
-        if !snap.is_dir() {
-            return Err(ImportError::NotImported(self.path.clone()));
-        }
-        if self.is_rollback_open() {
-            return Err(ImportError::RollbackOpen(self.path.clone()));
-        }
-        let default_wal = self.path.join(ETCD_WAL);
-        for dir in [&default_wal, &self.wal] {
-            list(dir)?
-                .iter()
-                .filter(|name| inspect::is_etcd_wal_file(name))
-                .try_for_each(|name| remove_file(dir, name, Evidence::Operator))?;
-        }
-        if default_wal.canonicalize().ok() != self.wal.canonicalize().ok() {
-            // A directory that is a mount point or holds other files stays, and does no harm.
-            let _ = fs::remove_dir(default_wal);
-        }
-        // This directory goes last, because startup accepts etcd's segments only beside it.
-        deletion::remove_directory(&snap, Evidence::Operator)
-            .map_err(|error| DataDirError::Io(snap, "remove", error))?;
-        Ok(sync_dir(&self.path)?)
+    if is_rollback_open(dir.path()) {
+        return Err(ImportError::RollbackOpen(dir.path().to_owned()));
     }
+    let default_wal = dir.path().join(ETCD_WAL);
+    for wal in [default_wal.as_path(), dir.wal_dir()] {
+        list(wal)?
+            .iter()
+            .filter(|name| inspect::is_etcd_wal_file(name))
+            .try_for_each(|name| remove_file(wal, name, Evidence::Operator))?;
+    }
+    if default_wal.canonicalize().ok() != dir.wal_dir().canonicalize().ok() {
+        // A directory that is a mount point or holds other files stays, and does no harm.
+        let _ = fs::remove_dir(default_wal);
+    }
+    // This directory goes last, because startup accepts etcd's segments only beside it.
+    deletion::remove_directory(&snap, Evidence::Operator)
+        .map_err(|error| DataDirError::Io(snap, "remove", error))?;
+    Ok(sync_dir(dir.path())?)
 }
 
 #[cfg(test)]

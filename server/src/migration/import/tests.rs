@@ -799,9 +799,9 @@ fn later_rollback_writes_the_same_raft_state_and_keeps_all_files() {
 fn etcds_files_can_be_deleted_only_after_the_rollback_is_closed() {
     let dir = EtcdDir::typical();
     dir.import().unwrap();
-    assert!(matches!(dir.open().delete_etcd_files(), Err(ImportError::RollbackOpen(_))));
+    assert!(matches!(delete_etcd_files(&dir.open()), Err(ImportError::RollbackOpen(_))));
     remove_file(&dir.member(), "rollback-open", Evidence::NoUserData).unwrap();
-    dir.open().delete_etcd_files().unwrap();
+    delete_etcd_files(&dir.open()).unwrap();
     assert!(!dir.member().join(ETCD_SNAP).exists() && !dir.member().join(ETCD_WAL).exists());
     assert_eq!(dir.imported_log().1, 5);
     remove_file(&dir.member(), "unverified", Evidence::NoUserData).unwrap();

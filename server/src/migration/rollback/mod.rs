@@ -167,7 +167,7 @@ fn convert(
     on_progress: OnProgress<'_>,
 ) -> Result<RollbackOutcome, RollbackError> {
     if !settings.is_dry_run {
-        dir.remove_unfinished_rollback()?;
+        remove_unfinished(dir)?;
     }
     let (mut disk, nonce) = (FileDisk::read_only(&paths.member, &paths.wal), u64::from_le_bytes(random()));
     let config = dir.identity().offline_config(nonce);
@@ -180,7 +180,7 @@ fn convert(
     }
     write_files(paths, conversion.identity, &mut source, on_progress).inspect_err(|_| {
         // The first error is the one to report. The next start or rollback removes whatever is left.
-        let _ = dir.remove_unfinished_rollback();
+        let _ = remove_unfinished(dir);
     })?;
     Ok(RollbackOutcome::Converted(hand_over(paths, dir, settings.wait)?))
 }
@@ -390,26 +390,24 @@ fn create(paths: &Paths, path: &Path) -> Result<File, DataDirError> {
     paths.adopt(path).map(|()| file)
 }
 
-impl DataDir {
-    /// Deletes the files of a rollback that was interrupted while it wrote them, if there are any.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DataDirError::Io`] if a file cannot be removed.
-    pub fn remove_unfinished_rollback(&self) -> Result<(), DataDirError> {
-        for dir in [&self.path.join(ETCD_WAL), &self.wal] {
-            if dir.join(NEW_SEGMENT).exists() {
-                remove_file(dir, NEW_SEGMENT, Evidence::UnfinishedCopy)?;
-            }
+/// Deletes the files of a rollback that was interrupted while it wrote them, if there are any.
+///
+/// # Errors
+///
+/// Returns [`DataDirError::Io`] if a file cannot be removed.
+pub fn remove_unfinished(dir: &DataDir) -> Result<(), DataDirError> {
+    for wal in [dir.path().join(ETCD_WAL).as_path(), dir.wal_dir()] {
+        if wal.join(NEW_SEGMENT).exists() {
+            remove_file(wal, NEW_SEGMENT, Evidence::UnfinishedCopy)?;
         }
-        let snap = self.path.join(NEW_SNAP);
-        if snap.is_dir() {
-            deletion::remove_directory(&snap, Evidence::UnfinishedCopy)
-                .map_err(|error| DataDirError::Io(snap, "remove", error))?;
-            sync_dir(&self.path)?;
-        }
-        Ok(())
     }
+    let snap = dir.path().join(NEW_SNAP);
+    if snap.is_dir() {
+        deletion::remove_directory(&snap, Evidence::UnfinishedCopy)
+            .map_err(|error| DataDirError::Io(snap, "remove", error))?;
+        sync_dir(dir.path())?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
