@@ -180,9 +180,10 @@ impl Identities {
         bytes_max: u64,
         output: &mut dyn Write,
     ) -> Result<(), DecodeError> {
-        let compressed: Box<dyn Read> = match is_encrypted {
-            true => Box::new(Decryptor::new_buffered(input)?.decrypt(self.0.iter().map(|key| &**key as _))?),
-            false => Box::new(input),
+        let compressed: Box<dyn Read> = if is_encrypted {
+            Box::new(Decryptor::new_buffered(input)?.decrypt(self.0.iter().map(|key| &**key as _))?)
+        } else {
+            Box::new(input)
         };
         let mut decoder = zstd::Decoder::new(compressed)?;
         decoder.window_log_max(WINDOW_LOG_MAX)?;

@@ -41,7 +41,8 @@ impl<'a> Download<'a> {
             at += piece.len() as u64;
             piece.advance(known as usize);
             if !piece.is_empty() {
-                (self.offset, self.response) = (at, Some((pieces, at)));
+                self.offset = at;
+                self.response = Some((pieces, at));
                 return Ok(Some(piece));
             }
         }

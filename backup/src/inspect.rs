@@ -142,7 +142,10 @@ fn restorable_ranges(snapshots: &[SnapshotName], runs: &[Run]) -> Vec<Restorable
         let (last_revision, last_time) =
             run.map_or((revision, time), |run| (run.last_revision, time.max(run.complete)));
         match ranges.last_mut().filter(|range| revision <= range.last_revision) {
-            Some(range) => (range.last_revision, range.last_time) = (last_revision, last_time),
+            Some(range) => {
+                range.last_revision = last_revision;
+                range.last_time = last_time;
+            }
             None => ranges.push(RestorableRange {
                 first_revision: revision,
                 last_revision,

@@ -131,9 +131,10 @@ impl<'a> Merger<'a> {
     /// Adds the next revision.
     pub(crate) fn add(&mut self, change: &Change) -> io::Result<()> {
         for (sub, (kv, is_delete)) in (0..).zip(change.key_values()) {
-            let value = match is_delete {
-                true => KeyValue { key: kv.key.clone(), ..KeyValue::default() }.encode_to_vec(),
-                false => kv.encode_to_vec(),
+            let value = if is_delete {
+                KeyValue { key: kv.key.clone(), ..KeyValue::default() }.encode_to_vec()
+            } else {
+                kv.encode_to_vec()
             };
             self.keys.push(&mut self.pages, &RowKey::new(Revision(kv.mod_revision), sub, is_delete), &value);
             write_pages(self.file, &mut self.pages, WRITE_BYTES)?;

@@ -281,9 +281,10 @@ async fn copy_snapshot<'a>(
 
 /// Checks that a snapshot has the revision that its name states.
 pub(crate) fn check_revision(name: &SnapshotName, revision: i64) -> Result<(), read::Error> {
-    match revision == name.revision {
-        true => Ok(()),
-        false => Err(read::Error::Corrupt(format!("it has revision {revision}, unlike its name"))),
+    if revision == name.revision {
+        Ok(())
+    } else {
+        Err(read::Error::Corrupt(format!("it has revision {revision}, unlike its name")))
     }
 }
 
@@ -349,7 +350,8 @@ pub(crate) async fn replay(
                 return Ok(Reached { complete: Time(change.absent_ms), ..reached });
             }
             add(change)?;
-            (reached.revision, reached.time) = (change.revision(), Time(change.received_ms));
+            reached.revision = change.revision();
+            reached.time = Time(change.received_ms);
             let absent = Time(change.absent_ms);
             reached.behind_since = (reached.time.since(absent) > UNCERTAINTY_MAX).then_some(absent);
         }

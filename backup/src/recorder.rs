@@ -341,10 +341,11 @@ impl Comparison {
 
     /// Returns whether the comparison has passed, given that the watch has delivered everything up to `revision`.
     pub(crate) fn has_passed(&self, revision: i64) -> Result<bool, Break> {
-        match revision >= self.last {
-            true if self.next <= self.last && !self.expected.is_empty() => Err(Break::OtherHistory),
-            has_reached_end => Ok(has_reached_end),
+        let has_reached_end = revision >= self.last;
+        if has_reached_end && self.next <= self.last && !self.expected.is_empty() {
+            return Err(Break::OtherHistory);
         }
+        Ok(has_reached_end)
     }
 }
 

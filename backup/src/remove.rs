@@ -41,9 +41,10 @@ impl<'a> Removal<'a> {
             let reason = chain.read_error.unwrap_or_else(|| "its last segment is damaged or missing".into());
             return Err(Error::UnreadableChain(number, reason));
         }
-        let remaining = match chain.snapshots.is_empty() {
-            true => None,
-            false => Some(find_intact(target, &others, &chain, progress).await?),
+        let remaining = if chain.snapshots.is_empty() {
+            None
+        } else {
+            Some(find_intact(target, &others, &chain, progress).await?)
         };
         if index == others.len() && may_have_writer(target, &chain).await? {
             return Err(Error::ChainInUse(number));
@@ -124,9 +125,10 @@ async fn find_intact(
         }
         for name in chain.snapshots.iter().rev() {
             let report = |done| progress("Checking the backup that remains", done, name.size_bytes);
-            let result = match name.is_encrypted && !target.has_identities() {
-                true => target.check_stored(name, report).await,
-                false => check_snapshot(target, name, report).await,
+            let result = if name.is_encrypted && !target.has_identities() {
+                target.check_stored(name, report).await
+            } else {
+                check_snapshot(target, name, report).await
             };
             match result {
                 Ok(()) => return Ok((chain.clone(), *name)),

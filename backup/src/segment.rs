@@ -136,8 +136,9 @@ impl Position {
     }
 
     pub(crate) fn set_unwatched(&mut self, Unwatched { compacted, auth }: Unwatched) {
-        (self.compacted, self.auth_revision, self.is_auth_enabled) =
-            (compacted, auth.revision, auth.is_enabled);
+        self.compacted = compacted;
+        self.auth_revision = auth.revision;
+        self.is_auth_enabled = auth.is_enabled;
     }
 }
 
@@ -276,9 +277,10 @@ impl Segment {
 
     fn header(&self, is_encrypted: bool) -> Header {
         let (&Segment { previous_checksum, is_last_of_run, .. }, mut end) = (self, self.end.clone());
-        match is_encrypted {
-            true => end.fingerprints.clear(),
-            false => end.outlines.clear(),
+        if is_encrypted {
+            end.fingerprints.clear()
+        } else {
+            end.outlines.clear()
         }
         Header {
             end,

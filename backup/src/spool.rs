@@ -55,7 +55,9 @@ impl Spool {
                 .seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut block)
                 .expect("a block is not too long for the cipher");
             piece.copy_from_slice(&block[start..end]);
-            (bytes, number, start) = (rest, number + 1, 0);
+            bytes = rest;
+            number = number + 1;
+            start = 0;
         }
     }
 

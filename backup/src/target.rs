@@ -418,9 +418,10 @@ impl Target {
             len += piece.len() as u64;
             progress(len.min(name.size_bytes));
         }
-        match (len, hasher.finalize()) == (name.size_bytes, name.checksum) {
-            true => Ok(()),
-            false => Err(self.damaged(&path, "its checksum does not match")),
+        if (len, hasher.finalize()) == (name.size_bytes, name.checksum) {
+            Ok(())
+        } else {
+            Err(self.damaged(&path, "its checksum does not match"))
         }
     }
 

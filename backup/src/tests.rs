@@ -305,9 +305,8 @@ fn damaged_snapshot_is_reported_and_an_older_one_is_used() {
     let cases = object_edits.map(|edit| (edit, true)).into_iter().chain(file_edits.map(|edit| (edit, false)));
     for (edit, is_object) in cases {
         let backup = Backup::new();
-        let damage = |name: SnapshotName| match is_object {
-            true => backup.edit(&name.path(), edit),
-            false => backup.edit_snapshot_file(name, edit),
+        let damage = |name: SnapshotName| {
+            if is_object { backup.edit(&name.path(), edit) } else { backup.edit_snapshot_file(name, edit) }
         };
         damage(backup.chain.snapshots[1]);
         assert_eq!(backup.problems().len(), 1);
@@ -324,9 +323,10 @@ fn damaged_or_missing_segment_affects_only_the_restores_that_need_it() {
         for (sequence, lost) in [(1, &[3, 4, 5][..]), (2, &[4, 5]), (3, &[]), (4, &[7, 8, 9, 10])] {
             let backup = Backup::new();
             let path = backup.chain.segments[sequence].path();
-            match is_missing {
-                true => fs::remove_file(backup.dir.path().join(path)).unwrap(),
-                false => backup.edit(&path, |bytes| bytes[20] ^= 1),
+            if is_missing {
+                fs::remove_file(backup.dir.path().join(path)).unwrap()
+            } else {
+                backup.edit(&path, |bytes| bytes[20] ^= 1)
             }
             assert_eq!(backup.problems().len(), 1, "{sequence}");
             for revision in 2..=10 {
@@ -350,9 +350,12 @@ fn damaged_or_missing_segment_affects_only_the_restores_that_need_it() {
 fn missing_or_wrong_identity_is_not_damage_and_never_leads_to_an_older_backup() {
     for identities in [Identities::default(), keys("second").1] {
         let backup = Backup::encrypted_later().with_identities(identities);
-        let is_expected = |error| match backup.target.has_identities() {
-            true => matches!(error, Error::WrongIdentity(_)),
-            false => matches!(error, Error::MissingIdentity(_)),
+        let is_expected = |error| {
+            if backup.target.has_identities() {
+                matches!(error, Error::WrongIdentity(_))
+            } else {
+                matches!(error, Error::MissingIdentity(_))
+            }
         };
         for has_encrypted_snapshot in [true, false] {
             if !has_encrypted_snapshot {
@@ -425,9 +428,10 @@ fn chain_without_an_intact_segment_is_not_removed() {
         let backup = Backup::new();
         backup.add_chain();
         for name in &backup.chain.segments {
-            match is_missing {
-                true => fs::remove_file(backup.dir.path().join(name.path())).unwrap(),
-                false => backup.edit(&name.path(), Vec::clear),
+            if is_missing {
+                fs::remove_file(backup.dir.path().join(name.path())).unwrap()
+            } else {
+                backup.edit(&name.path(), Vec::clear)
             }
         }
         assert!(matches!(backup.removal(1), Err(Error::UnreadableChain(1, _))));

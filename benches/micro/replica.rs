@@ -36,7 +36,8 @@ impl Member {
         config.quota_bytes = None;
         config.checkpoint_log_bytes = 16 << 20;
         config.wal.segment_bytes = 16 << 20;
-        (config.history.cache_bytes, config.history.mapped_bytes) = (8 << 20, 0);
+        config.history.cache_bytes = 8 << 20;
+        config.history.mapped_bytes = 0;
         config.index_limits = Limits { page_count_max: 1 << 20, frame_count_max: 1 << 18, readers_max: 4 };
         let (mut disk, now) = (MemDisk::new(), Instant::now());
         let replica =

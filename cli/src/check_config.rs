@@ -83,9 +83,10 @@ fn summary(config: &Config, found: &DryRun) -> String {
     let warning = config.force_new_cluster.then(|| ("Warning", FORCE_WARNING.to_owned()));
     let line = |(label, value): (&str, String)| format!("  {label:<16}{}\n", printable(value.as_bytes()));
     let rows: String = rows.into_iter().chain(warning).chain(expiry).map(line).collect();
-    let verdict = match found.certificate_problems.is_empty() {
-        true => "The configuration is valid.",
-        false => "A server would start, but its TLS connections would fail.",
+    let verdict = if found.certificate_problems.is_empty() {
+        "The configuration is valid."
+    } else {
+        "A server would start, but its TLS connections would fail."
     };
     format!(
         "{verdict}\n\n{rows}\n\

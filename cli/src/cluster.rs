@@ -209,11 +209,10 @@ impl RequestError {
         }
         // A server that rejects a client's certificate, or its lack of TLS, closes the connection. The error
         // then depends on what the client was doing at that moment, so all such errors get the same advice.
-        let closed = match self.endpoint.is_secure {
-            true => {
-                "If the server requires a client certificate, give an unexpired one that its CA signed with --cert and --key."
-            }
-            false => "If the server uses TLS, use an https:// endpoint and give its CA with --cacert.",
+        let closed = if self.endpoint.is_secure {
+            "If the server requires a client certificate, give an unexpired one that its CA signed with --cert and --key."
+        } else {
+            "If the server uses TLS, use an https:// endpoint and give its CA with --cacert."
         };
         match error {
             client::Error::Connect(error) => match error.kind() {

@@ -106,7 +106,8 @@ async fn read_cluster(
             Ok(response) => response.events.into_iter().filter_map(|event| event.kv).collect(),
             // A compaction keeps the version that was current then, but a watch no longer delivers it.
             Err(client::Error::Compacted(revision)) => {
-                (watcher, compacted) = (watch_from(revision), Some(revision));
+                watcher = watch_from(revision);
+                compacted = Some(revision);
                 read_at(&mut connection, &key, revision).await?.kvs
             }
             Err(error) => return Err(RequestError::new(&endpoint, error).into()),

@@ -95,9 +95,10 @@ impl NewFile {
     /// Makes the file durable under its final name.
     pub(crate) fn finish(mut self) -> Result<(), NewFileError> {
         self.file().sync_all().map_err(|error| self.error(error))?;
-        let renamed = match self.overwrite {
-            true => deletion::replace_file(self.temporary.path(), &self.path, Evidence::Operator),
-            false => deletion::rename_without_replacing(self.temporary.path(), &self.path),
+        let renamed = if self.overwrite {
+            deletion::replace_file(self.temporary.path(), &self.path, Evidence::Operator)
+        } else {
+            deletion::rename_without_replacing(self.temporary.path(), &self.path)
         };
         renamed.map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => NewFileError::Exists(self.path.clone()),
@@ -131,9 +132,10 @@ pub(crate) fn remove_if_interrupted(paths: Vec<PathBuf>) {
     let _ = std::thread::Builder::new().spawn(move || {
         if client::block_on(wait_for_signal).is_ok() {
             for path in paths {
-                let _ = match path.is_dir() {
-                    true => deletion::remove_directory(&path, Evidence::UnfinishedCopy),
-                    false => deletion::remove_file(&path, Evidence::UnfinishedCopy),
+                let _ = if path.is_dir() {
+                    deletion::remove_directory(&path, Evidence::UnfinishedCopy)
+                } else {
+                    deletion::remove_file(&path, Evidence::UnfinishedCopy)
                 };
             }
             note("error: the command was interrupted, and has removed its unfinished files");

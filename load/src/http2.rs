@@ -146,7 +146,8 @@ impl Http2ClientConnection {
     /// Takes back the buffer that [`Http2ClientConnection::read`] returned, and keeps any incomplete frame in it.
     pub fn restore_buffer(&mut self, mut input: ReadBuffer) {
         input.bytes.copy_within(input.taken..input.filled, 0);
-        (input.filled, input.taken) = (input.filled - input.taken, 0);
+        input.filled = input.filled - input.taken;
+        input.taken = 0;
         self.input = input;
     }
 

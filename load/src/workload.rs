@@ -152,9 +152,10 @@ impl Template {
     /// Builds the template for the first request on a connection if `first` is set, and otherwise for later
     /// requests.
     pub(crate) fn new(workload: &Workload, first: bool, token: Option<&str>) -> Template {
-        let mut block = match first {
-            true => [&first_header_block(workload.path()), USER_AGENT_HEADER].concat(),
-            false => INDEXED_HEADER_BLOCK.to_vec(),
+        let mut block = if first {
+            [&first_header_block(workload.path()), USER_AGENT_HEADER].concat()
+        } else {
+            INDEXED_HEADER_BLOCK.to_vec()
         };
         block.extend(token_header(token));
         // The placeholder is not valid text, so it occurs only at the positions of the key.

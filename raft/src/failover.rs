@@ -78,7 +78,9 @@ impl Failover {
     /// leader's last messages.
     #[inline]
     pub(crate) fn on_leader_heard(&mut self) {
-        (self.doubt_ticks, self.has_given_up, self.campaign_ticks) = (None, false, None);
+        self.doubt_ticks = None;
+        self.has_given_up = false;
+        self.campaign_ticks = None;
         self.doubted_term = None;
         if !self.held.is_empty() {
             self.held.retain(|_, request| request.age_ticks < STAGGER_TICKS);

@@ -368,7 +368,9 @@ impl RaftLog {
         self.conf_change_bound = LogIndex(0);
         self.evicted_terms.clear();
         self.evicted_changes.clear();
-        (self.boundary, self.evicted, self.memory_bytes) = (boundary, boundary, 0);
+        self.boundary = boundary;
+        self.evicted = boundary;
+        self.memory_bytes = 0;
         self.commit = boundary.0;
         self.applying = boundary.0;
         // Earlier writes belong to the discarded log. The boundary becomes stable when the write that carries

@@ -72,7 +72,8 @@ impl Raft {
         let Some(lost) = self.lost_state.as_mut().filter(|_| self.log.matches(meta.index, meta.term)) else {
             return;
         };
-        (lost.conf_index, lost.has_kept_log) = (meta.index, true);
+        lost.conf_index = meta.index;
+        lost.has_kept_log = true;
         self.outbox.open_write();
         self.outbox.conf_state(meta.conf_state.clone());
         self.switch_conf(meta.conf_state.clone());

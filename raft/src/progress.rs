@@ -159,7 +159,10 @@ impl Progress {
                 // whether the messages in the window were lost.
                 self.paused = self.inflights.is_full();
             }
-            ProgressState::Probe => (self.paused, self.has_probed) = (true, true),
+            ProgressState::Probe => {
+                self.paused = true;
+                self.has_probed = true;
+            }
             ProgressState::Snapshot => {
                 unreachable!("an Append was sent to a follower that is waiting for a snapshot")
             }
@@ -179,7 +182,8 @@ impl Progress {
         self.next = self.next.max(index.next());
         self.inflights.free_to(index);
         if advanced {
-            (self.paused, self.stalled_ticks) = (false, 0);
+            self.paused = false;
+            self.stalled_ticks = 0;
         }
         advanced
     }
@@ -206,7 +210,8 @@ impl Progress {
             _ if prev_index == self.match_index && prev_index > LogIndex(0) => false,
             _ => {
                 self.next = prev_index.min(hint.next()).max(self.match_index.next());
-                (self.paused, self.has_probed) = (false, false);
+                self.paused = false;
+                self.has_probed = false;
                 true
             }
         }
@@ -255,7 +260,8 @@ impl Progress {
 
     fn reset_state(&mut self, state: ProgressState) {
         self.state = state;
-        (self.paused, self.has_probed) = (false, false);
+        self.paused = false;
+        self.has_probed = false;
         self.inflights.clear();
     }
 }

@@ -418,7 +418,8 @@ impl Raft {
         if (term, vote) == (self.term, self.vote) {
             return;
         }
-        (self.term, self.vote) = (term, vote);
+        self.term = term;
+        self.vote = vote;
         self.hard_state_position = self.outbox.open_write();
     }
 

@@ -142,7 +142,8 @@ impl Restored {
             if entry.kind == EntryKind::ConfChange && ConfChange::decode(&entry.data).is_err() {
                 return Err(RestoreError::BadConfChange { index: entry.index });
             }
-            (index, term) = (entry.index, entry.term);
+            index = entry.index;
+            term = entry.term;
         }
         Ok(term)
     }
@@ -206,7 +207,8 @@ mod tests {
         check(|r| r.hard_state.term = Term(u64::MAX), Err(RestoreError::OutOfRange));
         check(
             |r| {
-                (r.boundary_index, r.applied) = (LogIndex(NUMBER_MAX), LogIndex(NUMBER_MAX));
+                r.boundary_index = LogIndex(NUMBER_MAX);
+                r.applied = LogIndex(NUMBER_MAX);
                 r.entries.clear();
             },
             Ok(()),

@@ -242,7 +242,8 @@ fn are_valid_entries(prev_index: LogIndex, prev_term: Term, entries: &[Entry], t
         if entry.index != index.next() || entry.term < entry_term || !readable {
             return false;
         }
-        (index, entry_term) = (entry.index, entry.term);
+        index = entry.index;
+        entry_term = entry.term;
     }
     entry_term <= term
 }

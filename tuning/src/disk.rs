@@ -139,9 +139,12 @@ fn format_duration(time: Duration) -> String {
 pub fn measure(dir: &Path, budget: Duration) -> io::Result<Report> {
     let (dsync, plain) = open_both(dir)?;
     let uses_dsync = FileSystem::of(dir).has_durable_dsync;
-    let write = |data: &[u8], offset| match uses_dsync {
-        true => dsync.write_all_at(data, offset),
-        false => plain.write_all_at(data, offset).and_then(|()| plain.sync_data()),
+    let write = |data: &[u8], offset| {
+        if uses_dsync {
+            dsync.write_all_at(data, offset)
+        } else {
+            plain.write_all_at(data, offset).and_then(|()| plain.sync_data())
+        }
     };
     let sequential = write_for(write, budget / 2, 0, 1)?;
     let start = Instant::now();

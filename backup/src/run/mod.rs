@@ -187,7 +187,10 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
     let end = last.as_ref().and_then(|last| last.as_ref().ok()).map(|last| last.end.clone());
     let is_owner_known = newest.is_empty() || newest.end.is_some();
     let (mut reason, mut is_gap) = (None, false);
-    let mut broken = |cause: &Break| (reason, is_gap) = (Some(cause.to_string()), cause.is_gap());
+    let mut broken = |cause: &Break| {
+        reason = Some(cause.to_string());
+        is_gap = cause.is_gap();
+    };
     match (last, previous) {
         // If the target does not show its owner, a change of the cluster needs the checks below.
         (_, Some(End::Broken(chain, cause)))

@@ -83,7 +83,8 @@ impl Session {
             let response = match activity.unless_silent(COMPARE_TIMEOUT, next).await {
                 Err(client::Error::Compacted(revision)) => {
                     comparison.skip_to(revision)?;
-                    (watcher, is_created) = (watch(revision), false);
+                    watcher = watch(revision);
+                    is_created = false;
                     continue;
                 }
                 response => response?,
@@ -261,9 +262,10 @@ mod tests {
             Ok(Frame::data([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()))
         };
         let trailers = hyper::HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
-        let end = match is_watch {
-            true => stream::pending().boxed(),
-            false => stream::iter([Ok(Frame::trailers(trailers))]).boxed(),
+        let end = if is_watch {
+            stream::pending().boxed()
+        } else {
+            stream::iter([Ok(Frame::trailers(trailers))]).boxed()
         };
         response.body(StreamBody::new(stream::iter(messages).map(frame).chain(end)))
     }

@@ -107,11 +107,10 @@ impl Phase {
         let Phase { updates, gets, usage } = self;
         results.add(&format!("updates{suffix}"), usage.with_timing(updates));
         // The gets end early if they fall behind. Their rate then refers to the whole phase, and they have no latencies.
-        let gets = match gets.kept_up && gets.failures == 0 {
-            true => Sample::default().with_timing(gets),
-            false => {
-                Sample { rate: gets.completed as f64 / updates.elapsed.as_secs_f64(), ..Sample::default() }
-            }
+        let gets = if gets.kept_up && gets.failures == 0 {
+            Sample::default().with_timing(gets)
+        } else {
+            Sample { rate: gets.completed as f64 / updates.elapsed.as_secs_f64(), ..Sample::default() }
         };
         results.add(&format!("gets{suffix}"), gets);
     }

@@ -159,7 +159,8 @@ pub struct Results {
 impl Results {
     /// Attributes the following measurements to `server` in `round`.
     pub fn begin_round(&mut self, round: usize, server: &str) {
-        (self.round, self.server) = (round, server.to_owned());
+        self.round = round;
+        self.server = server.to_owned();
     }
 
     /// Records a sample of `scenario`.

@@ -166,9 +166,10 @@ impl Phases<'_> {
         name: &str,
         task: impl FnOnce(&mut Cluster) -> io::Result<()>,
     ) -> Result<(), Box<dyn Error>> {
-        match self.setup.measures_only_duration() {
-            true => self.measure_duration(name, task),
-            false => self.measure_latency(name, task),
+        if self.setup.measures_only_duration() {
+            self.measure_duration(name, task)
+        } else {
+            self.measure_latency(name, task)
         }
     }
 

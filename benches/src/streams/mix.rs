@@ -253,7 +253,8 @@ impl Client {
         object: usize,
         due: Instant,
     ) -> io::Result<()> {
-        (self.in_flight, self.due) = ((operation, object), due);
+        self.in_flight = (operation, object);
+        self.due = due;
         let (key, revision) = (format!("{PODS}{:05}/{object:02}", self.number), self.objects[object]);
         let is_unchanged =
             compare(&*key, CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision));

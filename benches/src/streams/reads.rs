@@ -161,7 +161,8 @@ impl Reader {
         let (mut kvs, mut last) = (0, &[][..]);
         for (field, value) in fields(message) {
             if let (2, Value::Bytes(kv)) = (field, value) {
-                (kvs, last) = (kvs + 1, kv);
+                kvs = kvs + 1;
+                last = kv;
             }
         }
         let more = number(message, 3).is_some_and(|more| more != 0);
@@ -175,7 +176,8 @@ impl Reader {
             }
             self.next_key = [bytes(last, 1).unwrap_or_default(), &[0]].concat();
         } else {
-            (self.next_key, self.revision) = (FIRST.to_vec(), 0);
+            self.next_key = FIRST.to_vec();
+            self.revision = 0;
         }
         Ok(if self.kind == ReadKind::Keys(limit) { kvs } else { 1 })
     }

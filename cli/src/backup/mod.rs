@@ -265,13 +265,14 @@ fn log(level: Level, message: &str) {
         Level::Warn => "warn",
         Level::Error => "error",
     };
-    let line = match io::stderr().is_terminal() {
-        true => format!("{} {level}: {}\n", Time::now(), printable(message.as_bytes())),
-        false => format!(
+    let line = if io::stderr().is_terminal() {
+        format!("{} {level}: {}\n", Time::now(), printable(message.as_bytes()))
+    } else {
+        format!(
             "{{\"level\":\"{level}\",\"ts\":\"{}\",\"msg\":{}}}\n",
             Time::now(),
             printable_document(&serde_json::json!(message).to_string())
-        ),
+        )
     };
     let _ = io::stderr().write_all(line.as_bytes());
 }

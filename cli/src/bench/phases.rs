@@ -98,7 +98,8 @@ fn run(phase: &str, target: &Target, plan: &Plan, should_stop: impl Fn(u64) -> b
         if elapsed >= Duration::from_secs(1) {
             let rate = (succeeded - reported) as f64 / elapsed.as_secs_f64();
             note(format_args!("{phase}: {rate:.0} requests per second"));
-            (reported, reported_at) = (succeeded, Instant::now());
+            reported = succeeded;
+            reported_at = Instant::now();
         }
         if failed > 0 || should_stop(succeeded) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })

@@ -37,7 +37,8 @@ impl KubernetesClient {
         let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let mut files = connection.clone();
-        (files.cacert, files.cert) = (Some(Path::new(ACCOUNT_DIR).join("ca.crt")), None);
+        files.cacert = Some(Path::new(ACCOUNT_DIR).join("ca.crt"));
+        files.cert = None;
         Ok(KubernetesClient {
             client: Client {
                 tls: Some(files.tls()?),

@@ -22,9 +22,10 @@ impl Lines {
 impl<W: Write> Lines<W> {
     /// Prints `bytes` and a newline.
     pub(super) fn line(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match self.is_terminal {
-            true => self.out.write_all(printable(bytes).as_bytes())?,
-            false => self.out.write_all(bytes)?,
+        if self.is_terminal {
+            self.out.write_all(printable(bytes).as_bytes())?
+        } else {
+            self.out.write_all(bytes)?
         }
         self.out.write_all(b"\n")
     }

@@ -73,7 +73,8 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<ExitCode, CommandError> {
                             watcher.next_revision()
                         ));
                     }
-                    (has_started, is_connected) = (true, true);
+                    has_started = true;
+                    is_connected = true;
                     continue;
                 }
                 Ok(response) => {

@@ -144,9 +144,8 @@ fn write_once<Response: Message + Default + 'static>(
 ) -> Result<Response, CommandError> {
     client::block_on(async {
         let mut connection = cluster::connect(client).await?;
-        cluster::call(&mut connection, path, request).await.map_err(|error| match error.is_rejection() {
-            true => error.into(),
-            false => CommandError::OutcomeUnknown(error),
+        cluster::call(&mut connection, path, request).await.map_err(|error| {
+            if error.is_rejection() { error.into() } else { CommandError::OutcomeUnknown(error) }
         })
     })
 }

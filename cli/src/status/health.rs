@@ -418,7 +418,8 @@ mod tests {
     fn lag_is_shown_but_is_not_a_problem() {
         let mut survey = healthy();
         let status = survey.members[2].status.as_mut().unwrap();
-        (status.raft_index, status.raft_applied_index) = (5, 4);
+        status.raft_index = 5;
+        status.raft_applied_index = 4;
         let rows: Vec<_> = survey.members.iter().map(|report| (report.role(), survey.lag(report))).collect();
         assert_eq!(rows, [("leader", Some(0)), ("follower", Some(0)), ("follower", Some(5))]);
         assert!(survey.problems().is_empty());
@@ -695,7 +696,8 @@ mod tests {
         for (db_size, db_size_quota, expected) in [(101, 100, 1), (100, 100, 0), (101, 0, 0), (101, -1, 0)] {
             let mut survey = healthy();
             let status = survey.members[1].status.as_mut().unwrap();
-            (status.db_size, status.db_size_quota) = (db_size, db_size_quota);
+            status.db_size = db_size;
+            status.db_size_quota = db_size_quota;
             assert_eq!(first_lines(&survey), vec!["Member m2 is above its quota."; expected]);
         }
     }
@@ -717,7 +719,8 @@ mod tests {
     fn a_missing_leader_an_unknown_error_and_a_second_cluster_are_problems() {
         let mut survey = healthy();
         let status = survey.members[1].status.as_mut().unwrap();
-        (status.leader, status.errors) = (0, vec![ApiError::NoLeader.text().into(), "new\nerror".into()]);
+        status.leader = 0;
+        status.errors = vec![ApiError::NoLeader.text().into(), "new\nerror".into()];
         let [foreign, reference] = ["a:1", "b:1"].map(|address| Endpoint::parse(address, false));
         survey.mismatches.push((foreign, Mismatch::OtherLeader(reference)));
         assert_eq!(survey.advice(), Some(Advice::Reunite));

@@ -514,8 +514,10 @@ mod tests {
     #[test]
     fn endpoints_that_do_not_form_one_cluster_are_found() {
         let (first, second) = (view(1, 1, &[1, 2]), view(2, 1, &[1, 2]));
-        let etcd_twin =
-            with(first.clone(), |twin| (twin.health.process_id, twin.members[0].name) = (0, "b".into()));
+        let etcd_twin = with(first.clone(), |twin| {
+            twin.health.process_id = 0;
+            twin.members[0].name = "b".into();
+        });
         for (other, expected) in [
             (with(second.clone(), |other| other.cluster_id = 8), "belongs to a different cluster"),
             (
@@ -551,7 +553,10 @@ mod tests {
         let first = view(1, 1, &[1, 2]);
         for other in [
             with(first.clone(), |alias| alias.endpoint = Endpoint::parse("balancer:1", false)),
-            with(first.clone(), |proxy| (proxy.members, proxy.health) = Default::default()),
+            with(first.clone(), |proxy| {
+                proxy.members = Default::default();
+                proxy.health = Default::default();
+            }),
             view(2, 1, &[]),
             with(view(2, 0, &[1, 2]), |restored| restored.health.founding_id = 5 << 32),
             view(2, 0, &[2, 5]),

@@ -73,7 +73,8 @@ pub(super) fn progress_printer() -> impl FnMut(StageProgress) {
         } else {
             return;
         }
-        (last_stage, printed_at) = (stage, Instant::now());
+        last_stage = stage;
+        printed_at = Instant::now();
     }
 }
 

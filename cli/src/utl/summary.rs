@@ -83,9 +83,10 @@ impl fmt::Display for SourceSummary {
         let last_entry = self
             .last_entry
             .map_or("unknown".into(), |last| format!("term {}, index {}", last.term, last.index));
-        let losses = match self.losses.is_empty() {
-            true => "nothing that it had received".into(),
-            false => self.losses.join("\n            "),
+        let losses = if self.losses.is_empty() {
+            "nothing that it had received".into()
+        } else {
+            self.losses.join("\n            ")
         };
         // This matters only if the revision of another source can lie between the two.
         let confirmed = self.confirmed.filter(|confirmed| confirmed.0 + 1 < self.revision.0);

@@ -220,7 +220,9 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
                 Some(op) if op < txn.success.len() => self.check_op(&txn.success[op], depth)?,
                 Some(op) => self.check_op(&txn.failure[op - txn.success.len()], depth)?,
             }
-            (self.task.positions[depth], self.task.passed, self.visited) = (position + 1, 0, 0);
+            self.task.positions[depth] = position + 1;
+            self.task.passed = 0;
+            self.visited = 0;
         }
         self.task.positions.pop();
         Ok(())

@@ -150,7 +150,9 @@ impl ApplyTask {
     fn enforce_response_limit(&mut self) -> bool {
         let is_dropped = self.held_bytes() >= self.response_bytes_max;
         if is_dropped {
-            (self.responses, self.response_bytes, self.response_bytes_max) = (Vec::new(), 0, 0);
+            self.responses = Vec::new();
+            self.response_bytes = 0;
+            self.response_bytes_max = 0;
             self.op_task.iter_mut().for_each(OpTask::drop_response);
         }
         is_dropped

@@ -75,7 +75,8 @@ impl OpTask {
     /// Frees the previous versions that a delete has listed, and lists no more. The delete itself continues.
     pub fn drop_response(&mut self) {
         if let OpTask::Delete(task) = self {
-            (task.prev, task.is_response_dropped) = (KvList::default(), true);
+            task.prev = KvList::default();
+            task.is_response_dropped = true;
         }
     }
 

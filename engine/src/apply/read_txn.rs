@@ -168,8 +168,8 @@ impl Preparation {
         if self.succeeded.is_none() {
             let progress = self.compares.advance(view, view.at(start_state.revision)?, txn, budget)?;
             let Progress::Done(choice) = progress else { return Ok(Progress::More) };
-            (self.succeeded, decoded.chosen_ops) =
-                (Some(choice.succeeded), Some(txn::chosen_ops(txn, &choice)));
+            self.succeeded = Some(choice.succeeded);
+            decoded.chosen_ops = Some(txn::chosen_ops(txn, &choice));
         }
         let (succeeded, ops) = self.succeeded.zip(decoded.chosen_ops.as_ref()).expect("the branch is chosen");
         // Check the requested revisions against the state at the start of the transaction as well.

@@ -194,10 +194,7 @@ impl Auth {
         if user.has_role(ROOT) {
             return Ok(());
         }
-        match self.granted_ranges(user, access).covers(keys) {
-            true => Ok(()),
-            false => Err(ApiError::PermissionDenied),
-        }
+        if self.granted_ranges(user, access).covers(keys) { Ok(()) } else { Err(ApiError::PermissionDenied) }
     }
 
     /// Returns the end of the keys from `key` on to which the roles of `principal` grant `access` without a gap.

@@ -42,7 +42,10 @@ impl Auth {
         let mut auth = Auth::default();
         for row in rows {
             match row {
-                AuthRow::State(enabled, revision) => (auth.enabled, auth.revision) = (enabled, revision),
+                AuthRow::State(enabled, revision) => {
+                    auth.enabled = enabled;
+                    auth.revision = revision;
+                }
                 AuthRow::User(name, user) => auth.users.insert_mut(name, user),
                 AuthRow::Role(name, role) => auth.roles.insert_mut(name, role),
             }

@@ -146,9 +146,10 @@ mod tests {
         for revision in 1..=view.revision.0 {
             let at = view.at(Revision(revision)).unwrap();
             let tail = view.revision.0 - revision;
-            let (known, slices) = match tail * i64::from(KEYS_PER_RECORD) <= 40 {
-                true => (Some(expected(revision)), (tail as usize).div_ceil(3).max(1)),
-                false => (None, 1),
+            let (known, slices) = if tail * i64::from(KEYS_PER_RECORD) <= 40 {
+                (Some(expected(revision)), (tail as usize).div_ceil(3).max(1))
+            } else {
+                (None, 1)
             };
             assert_eq!(count_at(all, at), (known, slices), "at {revision}");
             let none = (revision == view.revision.0).then_some(0);

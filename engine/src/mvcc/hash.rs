@@ -207,7 +207,8 @@ impl CompactionHashes {
         let kept_bytes = match self.step.as_mut().expect("a step has been chosen") {
             Step::Scan(task) => {
                 if let Progress::Done(hash) = task.advance(view, budget)? {
-                    (self.step, finished) = (None, Some(hash));
+                    self.step = None;
+                    finished = Some(hash);
                 }
                 0
             }
@@ -215,7 +216,8 @@ impl CompactionHashes {
                 let progress = scan.advance_parts(view, budget, |seq, part| rows.push(seq, part))?;
                 let bytes = rows.held_bytes();
                 if matches!(progress, Progress::Done(())) {
-                    (self.kept, self.step) = (Some((before, std::mem::take(rows))), None);
+                    self.kept = Some((before, std::mem::take(rows)));
+                    self.step = None;
                 }
                 bytes
             }
@@ -224,13 +226,15 @@ impl CompactionHashes {
                 Progress::Done((hash, rows)) => {
                     let bytes = rows.held_bytes();
                     finished = (*to == revision).then_some(KvHash { hash, compacted: before, revision });
-                    (self.kept, self.step) = (Some((*to, rows)), None);
+                    self.kept = Some((*to, rows));
+                    self.step = None;
                     bytes
                 }
             },
         };
         if self.kept_bytes_max.take_if(|max| kept_bytes > *max).is_some() {
-            (self.kept, self.step) = (None, None);
+            self.kept = None;
+            self.step = None;
         }
         Ok(finished)
     }

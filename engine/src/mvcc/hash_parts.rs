@@ -151,7 +151,9 @@ fn decode(key: &[u8], mut value: &[u8], parts: &mut Vec<RecordPart>) -> Option<S
         let (prev, rest) = wire::read_varint(rest)?;
         let (size, rest) = wire::read_varint(rest)?;
         let (crc, rest) = rest.split_first_chunk()?;
-        (seq, main, value) = (seq.checked_add(seq_step)?, main.checked_add_unsigned(main_step)?, rest);
+        seq = seq.checked_add(seq_step)?;
+        main = main.checked_add_unsigned(main_step)?;
+        value = rest;
         let (crc, value_len) = (u32::from_le_bytes(*crc), u32::try_from(size).ok()? >> 1);
         let part = HashPart { crc, value_len, is_tombstone: size & 1 == 1 };
         let prev_seq = Seq(seq.checked_sub(prev >> 1)?);

@@ -69,7 +69,8 @@ impl LiveSet {
         }
         while let Some((next, last)) = self.later {
             if next > last {
-                (self.later, self.complete) = (None, true);
+                self.later = None;
+                self.complete = true;
             } else if budget.spend() {
                 self.later = Some((self.add_predecessors(view, next, budget)?, last));
             } else {

@@ -121,10 +121,11 @@ impl<'a> BucketRow<'a> {
     /// Returns the row that etcd would store for `record`.
     pub fn of(record: &Record<'a>) -> BucketRow<'a> {
         let tombstone = record.is_tombstone();
-        let value = match tombstone {
-            false => record.wire(),
+        let value = if tombstone {
             // Our tombstones store the revision after the key. etcd's do not, so cut it off.
-            true => &record.wire()[..wire::bytes_field_len(record.fields().key.len())],
+            &record.wire()[..wire::bytes_field_len(record.fields().key.len())]
+        } else {
+            record.wire()
         };
         BucketRow { key: RowKey::new(record.main(), record.sub(), tombstone), value, seq: Some(record.seq()) }
     }
@@ -186,7 +187,8 @@ impl BucketScan {
     /// Restarts the scan at the first row. The set of old versions is kept, so the index is not scanned
     /// again.
     pub fn rewind(&mut self) {
-        (self.next, self.is_past_bump) = (Seq(1), false);
+        self.next = Seq(1);
+        self.is_past_bump = false;
     }
 
     /// Calls `each` for the next rows in order, until it returns `false`, the budget is used up, or the rows

@@ -127,9 +127,12 @@ impl KeyScan {
     ) -> Result<bool, CacheMiss> {
         let (at, mut scan) = (self.at, self.entries(view));
         // A tombstone that has come from a snapshot has the create revision 0.
-        let existed = |entry: EntryStart| match entry.seq <= at.last {
-            true => Some(!entry.tombstone),
-            false => (1..at.revision.0).contains(&entry.created.0).then_some(true),
+        let existed = |entry: EntryStart| {
+            if entry.seq <= at.last {
+                Some(!entry.tombstone)
+            } else {
+                (1..at.revision.0).contains(&entry.created.0).then_some(true)
+            }
         };
         while budget.spend() {
             // The skipped keys are added together with the next one, because the scan can only resume after that.

@@ -85,9 +85,10 @@ impl Sorter {
     /// be added in key order.
     pub(super) fn add(&mut self, key: SortKey, record: SortedRecord, budget: &mut Budget) {
         budget.pay(INSERT_COST);
-        let rank = match self.descending {
-            false => Rank::Ascending(key, self.found),
-            true => Rank::Descending(Reverse(key), self.found),
+        let rank = if self.descending {
+            Rank::Descending(Reverse(key), self.found)
+        } else {
+            Rank::Ascending(key, self.found)
         };
         self.found += 1;
         self.held_bytes += entry_bytes(&rank, &record);

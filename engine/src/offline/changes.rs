@@ -96,14 +96,15 @@ impl<'a> KeyChanges<'a> {
 
     /// Returns whether these are exactly the changes of `transaction`.
     pub(super) fn are(&self, transaction: &[(Version, Bytes)]) -> bool {
-        let is_made = |(version, value): &(Version, Bytes)| match version.is_tombstone {
-            true => {
+        let is_made = |(version, value): &(Version, Bytes)| {
+            if version.is_tombstone {
                 self.deleted.contains_key(&*version.key) || self.created_and_deleted.contains(&*version.key)
+            } else {
+                self.puts.get(&*version.key).is_some_and(|put| {
+                    (put.ignore_value || *put.value == **value)
+                        && (put.ignore_lease || put.lease == version.lease)
+                })
             }
-            false => self.puts.get(&*version.key).is_some_and(|put| {
-                (put.ignore_value || *put.value == **value)
-                    && (put.ignore_lease || put.lease == version.lease)
-            }),
         };
         let distinct: BTreeSet<_> =
             transaction.iter().map(|(version, _)| (&*version.key, version.is_tombstone)).collect();

@@ -150,7 +150,8 @@ pub fn export(
     out: Option<&mut dyn io::Write>,
     on_progress: OnProgress<'_>,
 ) -> Result<Exported, ExportError> {
-    (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
+    config.history.cache_bytes = HISTORY_CACHE_BYTES;
+    config.history.mapped_bytes = 0;
     let founding = disk.list()?.into_iter().find_map(|(file, _)| match file {
         FileName::Founding { id, .. } => FoundingId::decode(id),
         _ => None,

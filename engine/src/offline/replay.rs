@@ -119,7 +119,8 @@ impl Replay<'_, '_> {
             if entry.index <= self.commit {
                 self.confirmed = self.member.store.applied_revision();
             }
-            (self.last, self.count) = (entry.id(), self.count + 1);
+            self.last = entry.id();
+            self.count = self.count + 1;
         }
         Ok(())
     }
@@ -127,9 +128,10 @@ impl Replay<'_, '_> {
     /// Applies `command`, which is in `entry`, unless it had no effect. `following` are the entries after it.
     fn apply(&mut self, entry: &Entry, command: &Command<'_>, following: &[Entry]) -> Result<(), Fatal> {
         let (next, is_permitted) = (self.member.store.next_revision(), self.is_permitted(command)?);
-        let changes = match is_permitted.is_none() || self.later.transactions.contains_key(&next) {
-            true => KeyChanges::of(&command.write, self.member)?,
-            false => KeyChanges::default(),
+        let changes = if is_permitted.is_none() || self.later.transactions.contains_key(&next) {
+            KeyChanges::of(&command.write, self.member)?
+        } else {
+            KeyChanges::default()
         };
         let recorded = self.later.transactions.get(&next).filter(|_| !changes.is_empty());
         let is_recorded = recorded.map(|transaction| changes.are(transaction));
@@ -192,7 +194,8 @@ impl Replay<'_, '_> {
         let copied = self.copy_history()?;
         if let Some((first, last)) = copied.first().zip(copied.last()) {
             self.loss.revisions_from_history = Some(first.main..=last.main);
-            (self.loss.is_replay_uncertain, self.confirmed) = (true, last.main);
+            self.loss.is_replay_uncertain = true;
+            self.confirmed = last.main;
             let (covered, following) = split_at_history_end(rest, &copied);
             rest = &rest[covered.len() + following.len()..];
             if self.auth.is_none()
@@ -256,7 +259,8 @@ impl Replay<'_, '_> {
                     self.apply(entry, &command, &[])?;
                 }
             }
-            (self.last, self.count) = (entry.id(), self.count + 1);
+            self.last = entry.id();
+            self.count = self.count + 1;
         }
         Ok(())
     }

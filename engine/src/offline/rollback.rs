@@ -305,7 +305,8 @@ fn prepare(mut config: Config, disk: &mut dyn Disk) -> Result<(Config, OverlayDi
     if let Some((_, state)) = UNFIT_MARKERS.into_iter().find(|(marker, _)| has(*marker)) {
         return Err(state.into());
     }
-    (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
+    config.history.cache_bytes = HISTORY_CACHE_BYTES;
+    config.history.mapped_bytes = 0;
     Ok((config, OverlayDisk::new(disk).map_err(ExportError::from)?))
 }
 

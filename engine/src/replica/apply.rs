@@ -341,7 +341,8 @@ impl ApplyQueue {
                         }
                         self.results.push((current.id(), result));
                         let request_type = current.request_type().expect("the command has been decoded");
-                        (self.current, self.current_units) = (None, 0);
+                        self.current = None;
+                        self.current_units = 0;
                         progress = EntryProgress::AppliedCommand(request_type);
                     }
                     Ok(Progress::More) => {

@@ -77,7 +77,8 @@ impl IndexRemains {
                 found.gaps.push(Gap::default());
             }
         } else {
-            (found.rows, found.gaps) = (newest_metadata_rows(source, page_count), vec![Gap::default()]);
+            found.rows = newest_metadata_rows(source, page_count);
+            found.gaps = vec![Gap::default()];
         }
         failure.map_or(Ok(IndexRemains { checkpoint, rows: found.rows, gaps: merge(found.gaps) }), Err)
     }

@@ -146,7 +146,8 @@ impl AuthRemains {
             AuthRequest::Enable => {
                 // The request fails without the root user, which the store may have lost.
                 let has_succeeded = is_permitted.is_some() && store.enabled && !self.may_be_outdated;
-                (self.is_enabled, self.may_be_enabled) = (has_succeeded.then_some(true), true);
+                self.is_enabled = has_succeeded.then_some(true);
+                self.may_be_enabled = true;
             }
             _ => {
                 // The result of a change depends on the rows that are lost.

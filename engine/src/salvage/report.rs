@@ -138,9 +138,12 @@ impl LossReport {
         let lost = (self.lost_keys.iter()).map(|(key, revision)| {
             format!("lost key \"{}\", written at revision {revision}", key.escape_ascii())
         });
-        let revisions = self.lost_revisions.iter().map(|range| match range.start() == range.end() {
-            true => format!("lost revision {}", range.start()),
-            false => format!("lost revisions {} to {}", range.start(), range.end()),
+        let revisions = self.lost_revisions.iter().map(|range| {
+            if range.start() == range.end() {
+                format!("lost revision {}", range.start())
+            } else {
+                format!("lost revisions {} to {}", range.start(), range.end())
+            }
         });
         let unconfirmed =
             self.unconfirmed_keys.iter().map(|key| format!("unconfirmed key \"{}\"", key.escape_ascii()));

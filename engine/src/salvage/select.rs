@@ -86,9 +86,10 @@ pub(super) fn lost_revisions(history: &HistoryRemains, state: StoreState) -> Vec
     // A watch can start at the compaction revision. However, reclaim also removes records of that revision.
     let is_damaged =
         |chunks: &Vec<RangeInclusive<Revision>>| chunks.iter().any(|at| at.contains(&state.compacted));
-    let first = match history.damaged_chunks.as_ref().is_none_or(is_damaged) {
-        true => state.compacted,
-        false => state.compacted.next(),
+    let first = if history.damaged_chunks.as_ref().is_none_or(is_damaged) {
+        state.compacted
+    } else {
+        state.compacted.next()
     };
     let ranges = history.incomplete_revisions(state.revision).into_iter();
     ranges.map(|range| first.max(*range.start())..=*range.end()).filter(|range| !range.is_empty()).collect()

@@ -142,7 +142,8 @@ fn remove(link: Link, first: &[u8], end: &End) -> Link {
                 (None, other) | (other, None) => other,
                 (left, Some(right)) => {
                     let (mut least, rest) = take_least(right);
-                    (least.left, least.right) = (left, rest);
+                    least.left = left;
+                    least.right = rest;
                     Some(balance(least))
                 }
             };

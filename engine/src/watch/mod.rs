@@ -504,7 +504,8 @@ impl Watchers {
         watcher.state = WatcherState::Unsynced(position);
         if was_synced {
             self.stream(stream).unsynced.push_back(slot);
-            (self.synced, self.unsynced) = (self.synced - 1, self.unsynced + 1);
+            self.synced = self.synced - 1;
+            self.unsynced = self.unsynced + 1;
         }
     }
 

@@ -117,7 +117,8 @@ impl Passes {
             }
             self.ids.extend(other.watchers.iter().map(|(_, slot)| (*slot, pass.id)));
             pass.watchers.extend(other.watchers);
-            (pass.from, pass.keys) = (pass.from.min(other.from), pass.keys.span(other.keys));
+            pass.from = pass.from.min(other.from);
+            pass.keys = pass.keys.span(other.keys);
         }
         if !pass.watchers.is_empty() {
             self.positions.insert(pass.id, at);

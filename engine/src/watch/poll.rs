@@ -403,7 +403,8 @@ impl Watchers {
         {
             budget.spend();
             at = cache.seqs.end;
-            (unsynced.found, unsynced.at) = (cache.found.clone(), Some(at));
+            unsynced.found = cache.found.clone();
+            unsynced.at = Some(at);
         }
         loop {
             at = match search::next(view, keys, filter, (at, limit), GapPolicy::Skip, budget)? {
@@ -455,7 +456,8 @@ impl Watchers {
     /// Makes a watcher that has caught up synced, and takes it off its stream's list of unsynced watchers.
     fn mark_synced(&mut self, slot: u32, stream: u32) {
         self.table.get_mut(slot).state = WatcherState::Synced;
-        (self.synced, self.unsynced) = (self.synced + 1, self.unsynced - 1);
+        self.synced = self.synced + 1;
+        self.unsynced = self.unsynced - 1;
         self.stream(stream).unsynced.remove(slot);
     }
 

@@ -32,8 +32,11 @@ impl Watchers {
                 self.rebase_stream(stream, view.revision, view.compacted);
             }
         }
-        (self.matched, self.lag) = (last, LagTracker::new(self.config.lag));
-        (self.oldest, self.catch_up_cache, self.passes) = (None, None, Passes::default());
+        self.matched = last;
+        self.lag = LagTracker::new(self.config.lag);
+        self.oldest = None;
+        self.catch_up_cache = None;
+        self.passes = Passes::default();
         self.on_revision_complete(HistoryPosition { seq: last, revision: view.revision });
         Ok(())
     }
@@ -46,7 +49,8 @@ impl Watchers {
             let watcher = self.table.get_mut(slot);
             let from = match &watcher.state {
                 WatcherState::Unsynced(unsynced) => {
-                    (self.synced, self.unsynced) = (self.synced + 1, self.unsynced - 1);
+                    self.synced = self.synced + 1;
+                    self.unsynced = self.unsynced - 1;
                     unsynced.from
                 }
                 _ => watcher.min_revision.max(self.complete.revision.next()),
@@ -60,7 +64,8 @@ impl Watchers {
                 self.stream(stream).push(QueueItem::Compacted { id, compacted });
             } else if from <= current {
                 watcher.state = WatcherState::Unsynced(UnsyncedWatcher { from, at: None, found: None });
-                (self.synced, self.unsynced) = (self.synced - 1, self.unsynced + 1);
+                self.synced = self.synced - 1;
+                self.unsynced = self.unsynced + 1;
                 self.stream(stream).unsynced.push_back(slot);
             }
         }

@@ -204,7 +204,8 @@ impl Stream {
     /// Removes and returns all items. Their numbers are not used again.
     pub(super) fn take_queue(&mut self) -> VecDeque<QueueItem> {
         self.base += self.queue.len() as u64;
-        (self.events, self.progress) = (0, 0);
+        self.events = 0;
+        self.progress = 0;
         std::mem::take(&mut self.queue)
     }
 

@@ -143,7 +143,8 @@ impl UnsyncedWatcher {
         let can_skip = limits.skips_max.filter(|_| is_far).map(|max| found.skips.len() < max);
         if main > found.newest {
             if found.revisions == limits.revisions_max || can_skip == Some(false) {
-                (found.following, self.at) = (Some(main), Some(seq));
+                found.following = Some(main);
+                self.at = Some(seq);
                 return false;
             }
             found.revisions += 1;
@@ -151,7 +152,8 @@ impl UnsyncedWatcher {
         if can_skip == Some(true) {
             found.skips.push(Seq(found.last.0 + 1)..seq);
         }
-        (found.last, found.newest) = (seq, main);
+        found.last = seq;
+        found.newest = main;
         true
     }
 

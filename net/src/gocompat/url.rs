@@ -190,10 +190,7 @@ impl Url {
         }
         let (host, _) = split_host_port(self.authority())?;
         let is_address = host.parse::<core::net::IpAddr>().is_ok();
-        match host == "localhost" || is_address {
-            true => Ok(()),
-            false => Err(UrlError::NotAnIp(self.to_string())),
-        }
+        if host == "localhost" || is_address { Ok(()) } else { Err(UrlError::NotAnIp(self.to_string())) }
     }
 
     /// Checks that the URL can be advertised, like `checkHostURLs` in etcd 3.7.
@@ -255,9 +252,10 @@ fn check_authority(input: &str, host: &str) -> Result<(), UrlError> {
         (false, _) => host.find(':').map_or("", |at| &host[at..]),
     };
     let digits = port.strip_prefix(':').unwrap_or(port);
-    match (port.is_empty() || port.starts_with(':')) && digits.bytes().all(|b| b.is_ascii_digit()) {
-        true => Ok(()),
-        false => Err(UrlError::Port(input.to_owned(), port.to_owned())),
+    if (port.is_empty() || port.starts_with(':')) && digits.bytes().all(|b| b.is_ascii_digit()) {
+        Ok(())
+    } else {
+        Err(UrlError::Port(input.to_owned(), port.to_owned()))
     }
 }
 

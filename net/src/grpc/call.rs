@@ -134,8 +134,10 @@ impl Call {
         self.phase = CallPhase::Receiving;
         self.received_at = None;
         self.timings = CallTimings::default();
-        (self.message_deadline, self.has_timer) = (None, false);
-        (self.response_bytes, self.origin.user) = (0, None);
+        self.message_deadline = None;
+        self.has_timer = false;
+        self.response_bytes = 0;
+        self.origin.user = None;
         self.origin.key.set(&[]);
         self.half_closed = half_closed;
         self.headers_sent = false;

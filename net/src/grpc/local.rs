@@ -262,7 +262,8 @@ impl LocalCall {
     /// [`Self::poll_charged`] then waits until it is that client's turn.
     pub fn charge_work(&self, units: u32) {
         let mut shared = self.shared.borrow_mut();
-        (shared.caller_work, shared.is_charge_unchecked) = (shared.caller_work.saturating_add(units), true);
+        shared.caller_work = shared.caller_work.saturating_add(units);
+        shared.is_charge_unchecked = true;
         shared.wake_server();
     }
 
@@ -302,7 +303,8 @@ impl LocalCall {
         self.charge(data.capacity());
         let mut shared = self.shared.borrow_mut();
         if !shared.is_evicted {
-            (shared.stored, shared.stored_taken) = (data, 0);
+            shared.stored = data;
+            shared.stored_taken = 0;
         }
     }
 
@@ -336,7 +338,8 @@ fn evicted_status() -> Status {
 impl Drop for LocalCall {
     fn drop(&mut self) {
         let mut shared = self.shared.borrow_mut();
-        (shared.is_dropped, shared.reader) = (true, None);
+        shared.is_dropped = true;
+        shared.reader = None;
         shared.wake_server();
     }
 }
@@ -540,7 +543,9 @@ impl LocalServer {
         if self.call.kind == MethodKind::Streaming {
             return Some(Event::Message { call, method, message: &self.call.inbox });
         }
-        (shared.requests, shared.half_closed, self.call.half_closed) = (MessageQueue::default(), true, true);
+        shared.requests = MessageQueue::default();
+        shared.half_closed = true;
+        self.call.half_closed = true;
         Some(Event::Request { call, method, metadata: &self.call.metadata, message: &self.call.inbox })
     }
 
@@ -656,9 +661,10 @@ impl LocalServer {
         let mut shared = self.shared.borrow_mut();
         shared.requests = MessageQueue::default();
         shared.was_proposed = self.call.timings.progress == CallProgress::Proposed;
-        shared.status = Some(match is_truncated {
-            true => Status::new(Code::Internal, "the call ended in the middle of a response message"),
-            false => status.clone(),
+        shared.status = Some(if is_truncated {
+            Status::new(Code::Internal, "the call ended in the middle of a response message")
+        } else {
+            status.clone()
         });
         shared.wake_caller();
         true
@@ -687,9 +693,12 @@ impl LocalServer {
         let status = evicted_status();
         self.abort(&status);
         let mut shared = self.shared.borrow_mut();
-        (shared.responses, shared.status) = (MessageQueue::default(), Some(status));
-        (shared.is_evicted, shared.stored) = (true, Vec::new());
-        (shared.caller_bytes, shared.input_bytes) = (0, 0);
+        shared.responses = MessageQueue::default();
+        shared.status = Some(status);
+        shared.is_evicted = true;
+        shared.stored = Vec::new();
+        shared.caller_bytes = 0;
+        shared.input_bytes = 0;
         shared.wake_caller();
     }
 

@@ -169,7 +169,8 @@ impl LongFrame {
             // Leave the header in the input until the Pad Length byte has arrived.
             let Some((&padding_len, rest)) = after.split_first() else { return FrameStart::Incomplete };
             padding = usize::from(padding_len);
-            (body, padding_flow_len) = (len - 1 - padding, 1 + padding);
+            body = len - 1 - padding;
+            padding_flow_len = 1 + padding;
             after = rest;
         }
         *input = after;

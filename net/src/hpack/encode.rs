@@ -50,7 +50,8 @@ impl Encoder {
         // A table that is too small is emptied completely. If the peer enlarges it later, the pinned fields
         // are inserted again from scratch.
         if self.table_disabled {
-            (self.insertion_order, self.added) = ([0; PINNED.len()], 0);
+            self.insertion_order = [0; PINNED.len()];
+            self.added = 0;
             self.size_update = Some(0);
         } else {
             self.size_update = Some(size);

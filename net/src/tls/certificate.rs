@@ -102,7 +102,8 @@ impl Certificate {
         match extension.extn_id {
             oid::ID_CE_BASIC_CONSTRAINTS => {
                 let constraints = BasicConstraints::from_der(value)?;
-                (self.is_ca, self.intermediates_max) = (constraints.ca, constraints.path_len_constraint);
+                self.is_ca = constraints.ca;
+                self.intermediates_max = constraints.path_len_constraint;
             }
             oid::ID_CE_KEY_USAGE => self.key_usage = Some(KeyUsage::from_der(value)?),
             oid::ID_CE_EXT_KEY_USAGE => self.purposes = Some(ExtendedKeyUsage::from_der(value)?.0),

@@ -99,10 +99,7 @@ pub fn read_ca_bundle(certificates: &[u8]) -> Result<Arc<TrustStore>, CaBundleEr
     for certificate in parse_certificates(certificates).map_err(CaBundleError::Pem)? {
         store.add(&certificate).map_err(CaBundleError::Certificate)?;
     }
-    match store.is_empty() {
-        true => Err(CaBundleError::Empty),
-        false => Ok(Arc::new(store)),
-    }
+    if store.is_empty() { Err(CaBundleError::Empty) } else { Ok(Arc::new(store)) }
 }
 
 fn parse_certificates(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {

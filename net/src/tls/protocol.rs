@@ -91,9 +91,10 @@ impl Protocol {
             provider.cipher_suites.iter().any(|suite| suite.version().version == version.version)
         };
         let versions: Vec<_> = versions.into_iter().filter(has_suite).collect();
-        match versions.is_empty() {
-            true => Err(SuiteError::NoneSupported(unsupported)),
-            false => Ok((Protocol { provider: Arc::new(provider), versions }, unsupported)),
+        if versions.is_empty() {
+            Err(SuiteError::NoneSupported(unsupported))
+        } else {
+            Ok((Protocol { provider: Arc::new(provider), versions }, unsupported))
         }
     }
 }

@@ -47,9 +47,10 @@ impl AllowedNames {
                 hosts.any(|host| names.check_host(&host).is_ok())
             }
         };
-        match allowed {
-            true => Ok(()),
-            false => Err(CertError::new("client certificate authentication failed", certificate)),
+        if allowed {
+            Ok(())
+        } else {
+            Err(CertError::new("client certificate authentication failed", certificate))
         }
     }
 }

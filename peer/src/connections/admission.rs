@@ -75,7 +75,8 @@ impl Admission {
     /// Records a sign of life of the admitted process.
     pub(super) fn on_heard(&mut self) {
         for newcomer in self.newcomers.values_mut() {
-            (newcomer.waiting_since, newcomer.is_twin) = (None, true);
+            newcomer.waiting_since = None;
+            newcomer.is_twin = true;
         }
     }
 

@@ -151,7 +151,8 @@ impl Dialer {
 
     /// Lets the end of this attempt be followed soon by another one at the same address.
     pub(super) fn on_deferred(&mut self) {
-        (self.is_deferred, self.retries_early) = (true, true);
+        self.is_deferred = true;
+        self.retries_early = true;
     }
 
     /// Returns whether an attempt has failed since the previous call.
@@ -292,7 +293,8 @@ impl Dialer {
 
     /// Records the end of the attempt or of its connection, and schedules the next attempt.
     pub(super) fn on_ended(&mut self, now: Instant) {
-        (self.unconfirmed, self.follows_move) = (None, false);
+        self.unconfirmed = None;
+        self.follows_move = false;
         let is_deferred = std::mem::take(&mut self.is_deferred);
         let hurried_for = self
             .hurried_at

@@ -342,10 +342,7 @@ fn join_cluster(
 
 /// Fails if `remote` is an etcd cluster. etcd serves the same HTTP resources, but its peer protocol differs.
 fn reject_etcd(remote: &RemoteCluster) -> Result<(), BootstrapError> {
-    match remote.is_kontiki {
-        true => Ok(()),
-        false => Err(BootstrapError::EtcdCluster(remote.reported_by.clone())),
-    }
+    if remote.is_kontiki { Ok(()) } else { Err(BootstrapError::EtcdCluster(remote.reported_by.clone())) }
 }
 
 /// Matches each member of the running cluster to an entry of `--initial-cluster` by its peer URLs, and

@@ -40,17 +40,16 @@ pub(super) fn logging(values: &FlagValues) -> Result<logging::Options, ConfigErr
     if names.len() > 1 && names.iter().any(|name| name == "default") {
         return Err(ConfigError::DefaultAmongLogOutputs);
     }
-    let rotation = match values.bool("enable-log-rotation") {
-        false => None,
-        true => {
-            // As in etcd, `systemd/journal` counts as a file here.
-            let files =
-                names.iter().filter(|name| !["default", "stderr", "stdout"].contains(&name.as_str())).count();
-            if files > 1 || (files == 0 && names.len() <= 1) {
-                return Err(ConfigError::RotationNeedsOneFile);
-            }
-            Some(super::log_rotation::parse(values.text("log-rotation-config-json"), None)?)
+    let rotation = if values.bool("enable-log-rotation") {
+        // As in etcd, `systemd/journal` counts as a file here.
+        let files =
+            names.iter().filter(|name| !["default", "stderr", "stdout"].contains(&name.as_str())).count();
+        if files > 1 || (files == 0 && names.len() <= 1) {
+            return Err(ConfigError::RotationNeedsOneFile);
         }
+        Some(super::log_rotation::parse(values.text("log-rotation-config-json"), None)?)
+    } else {
+        None
     };
     let level = values.text("log-level");
     let level = Level::parse(level).ok_or_else(|| ConfigError::UnknownLogLevel(level.to_owned()))?;
@@ -171,9 +170,10 @@ fn check_discovery(values: &FlagValues) -> Result<(), ConfigError> {
     if is_non_empty(&"discovery-cert") != is_non_empty(&"discovery-key") {
         return Err(ConfigError::UnpairedFlags("discovery-cert", "discovery-key"));
     }
-    match values.list("discovery-endpoints").iter().any(|endpoint| endpoint.trim().is_empty()) {
-        true => Err(ConfigError::EmptyDiscoveryEndpoint),
-        false => Ok(()),
+    if values.list("discovery-endpoints").iter().any(|endpoint| endpoint.trim().is_empty()) {
+        Err(ConfigError::EmptyDiscoveryEndpoint)
+    } else {
+        Ok(())
     }
 }
 
@@ -187,9 +187,10 @@ fn check_timing(values: &FlagValues) -> Result<(), ConfigError> {
     if heartbeat_ms.saturating_mul(5) > election_ms {
         return Err(ConfigError::ElectionTimeoutTooShort { election_ms, heartbeat_ms });
     }
-    match election_ms > ELECTION_MS_MAX {
-        true => Err(ConfigError::ElectionTimeoutTooLong { election_ms, max_ms: ELECTION_MS_MAX }),
-        false => Ok(()),
+    if election_ms > ELECTION_MS_MAX {
+        Err(ConfigError::ElectionTimeoutTooLong { election_ms, max_ms: ELECTION_MS_MAX })
+    } else {
+        Ok(())
     }
 }
 
@@ -231,9 +232,10 @@ fn check_tls_versions(values: &FlagValues) -> Result<(), ConfigError> {
     if !max.is_empty() && min > max {
         return Err(ConfigError::TlsVersionsReversed { min: min.to_owned(), max: max.to_owned() });
     }
-    match min == "TLS1.3" && !values.text("cipher-suites").is_empty() {
-        true => Err(ConfigError::CipherSuitesWithTls13),
-        false => Ok(()),
+    if min == "TLS1.3" && !values.text("cipher-suites").is_empty() {
+        Err(ConfigError::CipherSuitesWithTls13)
+    } else {
+        Ok(())
     }
 }
 
@@ -246,9 +248,10 @@ fn advertise_client_is_missing(values: &FlagValues) -> bool {
 }
 
 fn advertise_client_urls(values: &FlagValues) -> Vec<Url> {
-    match advertise_client_is_missing(values) {
-        true => Vec::new(),
-        false => values.urls_or_default("advertise-client-urls"),
+    if advertise_client_is_missing(values) {
+        Vec::new()
+    } else {
+        values.urls_or_default("advertise-client-urls")
     }
 }
 
@@ -287,11 +290,10 @@ pub(super) fn advertised(
 /// Returns the value of `--initial-cluster`. Its default does not apply if a discovery flag is set.
 fn initial_cluster_text(values: &FlagValues) -> &str {
     let discovery_flags = ["discovery", "discovery-srv", "discovery-srv-name", "discovery-endpoints"];
-    match !values.is_set("initial-cluster")
-        && discovery_flags.iter().any(|name| !values.text(name).is_empty())
-    {
-        true => "",
-        false => values.text("initial-cluster"),
+    if !values.is_set("initial-cluster") && discovery_flags.iter().any(|name| !values.text(name).is_empty()) {
+        ""
+    } else {
+        values.text("initial-cluster")
     }
 }
 

@@ -13,9 +13,10 @@ const SIZE_MIB_DEFAULT: u64 = 100;
 /// `backups_default` is the number of older files that are kept if neither `maxbackups` nor an age is given.
 pub(super) fn parse(json: &str, mut backups_default: Option<u64>) -> Result<Rotation, ConfigError> {
     let settings: Value = serde_json::from_str(json).map_err(|error| {
-        ConfigError::RotationSyntax(match error.is_eof() {
-            true => "unexpected end of JSON input".to_owned(),
-            false => error.to_string(),
+        ConfigError::RotationSyntax(if error.is_eof() {
+            "unexpected end of JSON input".to_owned()
+        } else {
+            error.to_string()
         })
     })?;
     let Value::Object(settings) = settings else {
@@ -48,7 +49,10 @@ pub(super) fn parse(json: &str, mut backups_default: Option<u64>) -> Result<Rota
                 rotation.file_bytes_max = limit(int()?).unwrap_or(SIZE_MIB_DEFAULT).saturating_mul(1 << 20)
             }
             "maxage" => rotation.age_days_max = limit(int()?),
-            "maxbackups" => (rotation.backups_max, backups_default) = (limit(int()?), None),
+            "maxbackups" => {
+                rotation.backups_max = limit(int()?);
+                backups_default = None;
+            }
             "localtime" => rotation.uses_local_time = bool()?,
             "compress" => rotation.is_compressed = bool()?,
             // As in etcd, the path comes from `--log-outputs`, and only the type of this value is checked.

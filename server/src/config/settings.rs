@@ -259,9 +259,10 @@ pub enum AllowList {
 
 impl AllowList {
     pub(super) fn from_names(names: Vec<String>) -> AllowList {
-        match names.is_empty() || names.iter().any(|name| name == "*") {
-            true => AllowList::Any,
-            false => AllowList::Only(names),
+        if names.is_empty() || names.iter().any(|name| name == "*") {
+            AllowList::Any
+        } else {
+            AllowList::Only(names)
         }
     }
 

@@ -113,9 +113,10 @@ impl DiskIo {
     /// Sets the share of the disk that background work gets from the replica's checkpoint urgency, and
     /// updates the metrics of the limiter.
     pub(crate) fn update_checkpoint_urgency(&self) {
-        let urgency = match self.context.is_store_closed.get() {
-            true => Urgency::Shutdown,
-            false => self.context.state.borrow().store.checkpoint_urgency(),
+        let urgency = if self.context.is_store_closed.get() {
+            Urgency::Shutdown
+        } else {
+            self.context.state.borrow().store.checkpoint_urgency()
         };
         let limiter = self.blocking.limiter();
         limiter.set_share(match urgency {

@@ -72,9 +72,10 @@ impl ThreadBudget {
         let by_files = limits::frontends_max(open_files);
         let event_loops = wanted.min(1 + by_threads.min(by_files));
         if event_loops < wanted {
-            let remedy = match by_threads < by_files {
-                true => format!("raise the limit on threads ({THREAD_LIMITS})"),
-                false => "raise the limit on open files (ulimit -n, LimitNOFILE=)".to_owned(),
+            let remedy = if by_threads < by_files {
+                format!("raise the limit on threads ({THREAD_LIMITS})")
+            } else {
+                "raise the limit on open files (ulimit -n, LimitNOFILE=)".to_owned()
             };
             log.warn(
                 "using fewer threads because of a resource limit",

@@ -83,9 +83,10 @@ pub(super) async fn stop_while_gone(listeners: &[ListenGuard], context: &ThreadC
         if std::mem::replace(&mut is_stopped, looks_gone) == looks_gone {
             continue;
         }
-        match looks_gone {
-            true => context.log.warn("closing the client ports until the disk has space again", &[]),
-            false => context.log.info("opening the client ports again", &[]),
+        if looks_gone {
+            context.log.warn("closing the client ports until the disk has space again", &[])
+        } else {
+            context.log.info("opening the client ports again", &[])
         }
         for guard in listeners {
             if let ListenGuard::Tcp(listener) = guard

@@ -184,7 +184,8 @@ async fn transfer_leadership(thread: &ReplicaThread) {
             (None, Some(leader)) if leader != local_id => break leader,
             (None, Some(_)) => return log_failure("no other voter was able to become leader"),
             (Some(next), _) if transferee != last_transferee => {
-                (last_transferee, attempted_at) = (transferee, Instant::now());
+                last_transferee = transferee;
+                attempted_at = Instant::now();
                 context.wake();
                 context.log.info(
                     "leadership transfer starting",

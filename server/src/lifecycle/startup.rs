@@ -133,10 +133,12 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let metrics = bind(&config.listen_metrics_urls, config)?;
     let listeners = Listeners { client, client_http, peer, metrics };
     let mut dir = lock_data_dir(config, new_identity)?;
-    let first_start = match existing_members.iter().any(|member| member.id == dir.identity().member_id) {
-        _ if is_initialized => None,
-        true => Some(FirstStart::AfterDataLoss),
-        false => Some(FirstStart::NewMember),
+    let first_start = if is_initialized {
+        None
+    } else if existing_members.iter().any(|member| member.id == dir.identity().member_id) {
+        Some(FirstStart::AfterDataLoss)
+    } else {
+        Some(FirstStart::NewMember)
     };
     let use_mmap = supports_mmap(&dir, log)?;
     let backend = IoBackend::select(config, &dir, log)?;

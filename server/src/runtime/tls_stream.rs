@@ -63,9 +63,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Poll::Ready(Ok(0)),
                 outcome => return Poll::Ready(outcome),
             }
-            let len = match buffer.len() >= LARGE_BUFFER_BYTES_MIN {
-                true => ready!(self.receive_in_place(context, buffer))?,
-                false => ready!(self.receive(context))?,
+            let len = if buffer.len() >= LARGE_BUFFER_BYTES_MIN {
+                ready!(self.receive_in_place(context, buffer))?
+            } else {
+                ready!(self.receive(context))?
             };
             if len > 0 {
                 return Poll::Ready(Ok(len));

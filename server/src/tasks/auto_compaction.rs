@@ -157,7 +157,8 @@ impl Compactor {
         match (&mut self.mode, outcome) {
             (Mode::Off, _) => unreachable!("a compaction finished although auto-compaction is off"),
             (Mode::Periodic { period, last_compacted, since, .. }, Ok(())) => {
-                (*last_compacted, *since) = (revision, now);
+                *last_compacted = revision;
+                *since = now;
                 log.info(
                     "completed auto periodic compaction",
                     &[("revision", &revision.0), ("compact-period", period), ("took", &took)],

@@ -61,7 +61,8 @@ impl CompactionProgress {
         if !replica.store().is_reclaimed(revision) {
             return;
         }
-        (self.last_finished, self.in_progress) = (revision, None);
+        self.last_finished = revision;
+        self.in_progress = None;
         let (took, metrics) = (started_at.elapsed(), &context.metrics.shared);
         metrics.compaction_duration.observe(took.as_secs_f64() * 1000.0);
         metrics

@@ -115,8 +115,8 @@ impl SlowRequestLog {
         let user = origin.and_then(CallOrigin::user_name).map(|name| name.to_string());
         let key_prefix =
             origin.and_then(|origin| origin.key.prefix(self.key_prefix_depth)).map(|prefix| prefix.to_text());
-        let (text, mut fields): (_, Vec<(&str, &dyn Value)>) = match is_apply {
-            true => (
+        let (text, mut fields): (_, Vec<(&str, &dyn Value)>) = if is_apply {
+            (
                 "apply request took too long",
                 vec![
                     ("took", &took),
@@ -125,8 +125,9 @@ impl SlowRequestLog {
                     ("request", &request),
                     ("response", &code),
                 ],
-            ),
-            false => (
+            )
+        } else {
+            (
                 "request stats",
                 vec![
                     ("time spent", &took),
@@ -134,7 +135,7 @@ impl SlowRequestLog {
                     ("request size", &request_bytes),
                     ("response", &code),
                 ],
-            ),
+            )
         };
         // `remote` and `response size` are etcd's keys in `request stats`.
         for (name, value) in [("remote", &remote), ("user", &user), ("key-prefix", &key_prefix)] {

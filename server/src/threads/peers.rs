@@ -47,9 +47,10 @@ impl PeerSink for ThreadContext<Replica> {
     fn on_handshake(&self, member: MemberId, state: &PeerState) {
         let replica = &mut self.state.borrow_mut().store;
         if replica.peers().reveals_data_loss(state) {
-            match state.receiver_has_run {
-                true => log_data_loss(&self.log, replica.member(), Some(member)),
-                false => log_missing_restore(&self.log, replica.member(), member),
+            if state.receiver_has_run {
+                log_data_loss(&self.log, replica.member(), Some(member))
+            } else {
+                log_missing_restore(&self.log, replica.member(), member)
             }
             if let Err(error) = replica.peers_mut().report_data_loss() {
                 self.log

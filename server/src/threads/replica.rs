@@ -215,9 +215,10 @@ impl ReplicaThread {
         let LoopState { store: replica, dispatcher } = &mut *state;
         self.frontend_queues.send_responses(dispatcher);
         let has_batches = self.frontend_queues.prepare_to_sleep(dispatcher);
-        let wakeup = match self.context().is_store_closed.get() {
-            true => dispatcher.finish_iteration(replica.scheduler()),
-            false => dispatcher.finish_replica_iteration(replica),
+        let wakeup = if self.context().is_store_closed.get() {
+            dispatcher.finish_iteration(replica.scheduler())
+        } else {
+            dispatcher.finish_replica_iteration(replica)
         };
         Ok(wakeup.or_now(has_batches))
     }

@@ -187,9 +187,10 @@ async fn finish(
             (session, processed)
         };
         let processed;
-        (session, processed) = match steps.is_incoming && received_bytes <= ALERT_BYTES_MAX {
-            true => process(),
-            false => steps.run(&socket, process).await?,
+        (session, processed) = if steps.is_incoming && received_bytes <= ALERT_BYTES_MAX {
+            process()
+        } else {
+            steps.run(&socket, process).await?
         };
         if let Err(error) = processed {
             send_alert(&mut socket, |out| session.write_tls(out));

@@ -81,7 +81,8 @@ impl TlsFiles {
             let (certificate, key) = self_signed::ensure_exists(&settings, log)?;
             tls_info.client_cert_file.clone_from(&certificate);
             tls_info.client_key_file.clone_from(&key);
-            (tls_info.cert_file, tls_info.key_file) = (certificate, key);
+            tls_info.cert_file = certificate;
+            tls_info.key_file = key;
         }
         let mut files =
             TlsFiles { tls_info, protocol: protocol.clone(), stamps: Vec::new(), failures: 0, error: None };
@@ -252,8 +253,5 @@ pub fn system_cas() -> Result<Arc<TrustStore>, TlsError> {
         // Like Go, skip a system certificate that cannot be parsed.
         let _ = cas.add(&certificate);
     }
-    match cas.is_empty() {
-        true => Err(TlsError::NoTrustedCa),
-        false => Ok(Arc::new(cas)),
-    }
+    if cas.is_empty() { Err(TlsError::NoTrustedCa) } else { Ok(Arc::new(cas)) }
 }

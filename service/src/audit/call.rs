@@ -107,7 +107,8 @@ impl AuditedCall {
             Reply::Response(Response::DeleteRange(delete)) => record.revision = Some(delete.revision),
             Reply::Response(Response::LeaseRevoke { revision, .. }) => record.revision = Some(*revision),
             Reply::Response(Response::Txn(txn)) | Reply::Scanned(Response::Txn(txn), _) => {
-                (record.revision, record.txn_succeeded) = (Some(txn.revision), Some(txn.succeeded));
+                record.revision = Some(txn.revision);
+                record.txn_succeeded = Some(txn.succeeded);
             }
             // The ID of a new member is only in the response.
             Reply::Message(message)

@@ -31,9 +31,10 @@ fn dialled(text: &str) -> String {
     let Ok(url) = Url::parse(text) else { return INVALID.to_owned() };
     let mut out = format!("{}://", url.scheme().name());
     for byte in url.address().bytes().take(TEXT_BYTES_MAX) {
-        match byte.is_ascii_graphic() && !br#",%"\"#.contains(&byte) {
-            true => out.push(char::from(byte)),
-            false => _ = write!(out, "%{byte:02X}"),
+        if byte.is_ascii_graphic() && !br#",%"\"#.contains(&byte) {
+            out.push(char::from(byte))
+        } else {
+            _ = write!(out, "%{byte:02X}")
         }
     }
     out

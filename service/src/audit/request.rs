@@ -211,7 +211,8 @@ impl<'a> Describer<'a> {
                 record.target_user = text(name);
             }
             UserGrantRole(name, role) | UserRevokeRole(name, role) => {
-                (record.target_user, record.role) = (text(name), text(role));
+                record.target_user = text(name);
+                record.role = text(role);
             }
             RoleAdd(role) | RoleGet(role) | RoleDelete(role) | RoleGrant(role, None) => {
                 record.role = text(role)
@@ -249,7 +250,8 @@ impl<'a> Describer<'a> {
             change => unreachable!("{method:?} was decoded as {change:?}"),
         };
         let mut pieces = peer_urls::describe(&urls).into_iter();
-        (self.record.member, self.record.peer_urls) = (id, pieces.next());
+        self.record.member = id;
+        self.record.peer_urls = pieces.next();
         self.more_peer_urls = pieces.collect();
         Ok(())
     }

@@ -313,8 +313,9 @@ fn begin_renewal_wait(
 
 /// Buffers `message`, and ends its call if too many are waiting.
 fn defer(deferred: &mut DeferredRequests, message: &[u8]) -> StreamAction {
-    match deferred.push(message) {
-        true => StreamAction::Nothing,
-        false => StreamAction::End(Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE)),
+    if deferred.push(message) {
+        StreamAction::Nothing
+    } else {
+        StreamAction::End(Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE))
     }
 }

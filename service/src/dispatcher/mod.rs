@@ -324,14 +324,14 @@ impl Dispatcher {
             self.open.connections.open_local(now, "/etcdserverpb.Maintenance/HashKV", LocalCaller::Member);
         let (conn, call) = opened.expect("the method is in the route table");
         let call_key = CallKey { conn, call: LOCAL_CALL_ID };
-        let started =
-            self.open.calls.wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| match self.is_suspended {
-                true => Err(ApiError::Reopening),
-                false => {
-                    replica.integrity_mut().begin_initial_check(id);
-                    Ok(())
-                }
-            });
+        let started = self.open.calls.wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| {
+            if self.is_suspended {
+                Err(ApiError::Reopening)
+            } else {
+                replica.integrity_mut().begin_initial_check(id);
+                Ok(())
+            }
+        });
         if let Err(error) = started {
             self.open.end(call_key, &RpcError::from(error).into());
         }

@@ -606,8 +606,10 @@ impl Dispatcher {
         // must not change the times of earlier stages.
         if let Some(stages) = stages.filter(|stages| stages.responded.is_none()) {
             stages.started = timings.submitted_at.or(stages.started);
-            (stages.appended_us, stages.durable_us) = (timings.appended_us, timings.durable_us);
-            (stages.committed_us, stages.completed_us) = (timings.committed_us, timings.completed_us);
+            stages.appended_us = timings.appended_us;
+            stages.durable_us = timings.durable_us;
+            stages.committed_us = timings.committed_us;
+            stages.completed_us = timings.completed_us;
         }
         let kind = match wait {
             Wait::Outcome(_, kind) => kind,

@@ -77,9 +77,10 @@ impl AccessPolicy {
     /// response to send.
     pub(super) fn check_origin(&self, request: &Request<'_>) -> Result<(), Response> {
         let is_foreign = request.initiator.is_foreign(if self.tls { "https" } else { "http" }, request.host);
-        match is_foreign && self.named_origin(request.initiator).is_none() {
-            true => Err(Response::text(403, FOREIGN_ORIGIN)),
-            false => Ok(()),
+        if is_foreign && self.named_origin(request.initiator).is_none() {
+            Err(Response::text(403, FOREIGN_ORIGIN))
+        } else {
+            Ok(())
         }
     }
 

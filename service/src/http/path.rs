@@ -35,9 +35,12 @@ pub(super) fn decode(path: &str) -> Cow<'_, str> {
 /// backslash, which a browser would take for the start of a host name.
 pub(super) fn location(path: &str, query: &str) -> String {
     let separator = if query.is_empty() { "" } else { "?" };
-    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~!$&()*+,;=:@/?%[]".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
+    let escape = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || b"-._~!$&()*+,;=:@/?%[]".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
     };
     [path, separator, query].concat().bytes().map(escape).collect()
 }

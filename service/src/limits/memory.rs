@@ -171,7 +171,8 @@ impl MemoryAccount {
             old <= client.held && client.held <= self.bytes,
             "{old} of {client:?} released in {self:?}"
         );
-        (self.bytes, client.held) = (self.bytes - old + new, client.held - old + new);
+        self.bytes = self.bytes - old + new;
+        client.held = client.held - old + new;
         if self.bytes.abs_diff(self.reported_bytes) >= self.step_bytes {
             self.report_total();
         }

@@ -181,26 +181,28 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
     match method {
         Method::Authenticate => {
             let request: AuthenticateRequest = pb::decode(message)?;
-            (decoded.name, decoded.password) = (request.name.into_bytes(), Some(request.password));
+            decoded.name = request.name.into_bytes();
+            decoded.password = Some(request.password);
         }
         Method::AuthUserAdd => {
             let request: AuthUserAddRequest = pb::decode(message)?;
             decoded.no_password = request.options.is_some_and(|options| options.no_password);
-            (decoded.name, decoded.password) =
-                (request.name, Some(request.password).filter(|_| !decoded.no_password));
+            decoded.name = request.name;
+            decoded.password = Some(request.password).filter(|_| !decoded.no_password);
         }
         Method::AuthUserChangePassword => {
             let request: TextRequest = pb::decode(message)?;
             // As in etcd, a hash supplied by the client is used if the password is empty.
             let hash = BASE64_STANDARD.decode(request.third);
             decoded.argument = hash.map_err(|_| ApiError::NoPasswordUser)?;
-            (decoded.name, decoded.password) =
-                (request.name, Some(request.second).filter(|password| !password.is_empty()));
+            decoded.name = request.name;
+            decoded.password = Some(request.second).filter(|password| !password.is_empty());
         }
         // Both messages have the same layout: a user name and a role name.
         Method::AuthUserGrantRole | Method::AuthUserRevokeRole => {
             let request: TextRequest = pb::decode(message)?;
-            (decoded.name, decoded.argument) = (request.name, request.second);
+            decoded.name = request.name;
+            decoded.argument = request.second;
         }
         Method::AuthRoleGrantPermission => {
             let request: AuthRoleGrantPermissionRequest = pb::decode(message)?;
@@ -209,8 +211,9 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
         }
         Method::AuthRoleRevokePermission => {
             let request: TextRequest = pb::decode(message)?;
-            (decoded.name, decoded.argument, decoded.range_end) =
-                (request.name, request.second, request.third);
+            decoded.name = request.name;
+            decoded.argument = request.second;
+            decoded.range_end = request.third;
         }
         Method::AuthEnable
         | Method::AuthDisable

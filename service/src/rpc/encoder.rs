@@ -180,7 +180,9 @@ impl Encoder {
         let record_list =
             self.lists.last_mut().expect("a batch is supplied only after the encoder requested one");
         assert!(record_list.is_batch_written(), "the previous batch has not been written completely");
-        (record_list.pairs, record_list.done, record_list.prefetched) = (batch, 0, 0);
+        record_list.pairs = batch;
+        record_list.done = 0;
+        record_list.prefetched = 0;
     }
 
     /// Writes the skeleton up to the next list and then its known records, until `out` is `end` bytes long.
@@ -256,7 +258,8 @@ impl RecordList {
     fn write_keys(&mut self, encoded: &[u8], out: &mut Vec<u8>, end: usize) -> Option<FillStatus> {
         let copied = copy(&[encoded], self.done, out, end);
         assert!(copied as u64 <= self.remaining, "a list of keys is longer than the index reported");
-        (self.done, self.remaining) = (self.done + copied, self.remaining - copied as u64);
+        self.done = self.done + copied;
+        self.remaining = self.remaining - copied as u64;
         (self.done < encoded.len()).then_some(FillStatus::Full)
     }
 

@@ -79,11 +79,10 @@ impl Store {
                 })
                 .collect();
         let encoded_len = expected.iter().map(|kv| len_field_len(kv.encoded_len() as u64)).sum();
-        let pairs = match keys_only {
-            true => {
-                Pairs::Keys(pb::RangeResponse { kvs: expected.clone(), ..Default::default() }.encode_to_vec())
-            }
-            false => Pairs::Records(kvs.iter().map(|kv| self.add(kv)).collect()),
+        let pairs = if keys_only {
+            Pairs::Keys(pb::RangeResponse { kvs: expected.clone(), ..Default::default() }.encode_to_vec())
+        } else {
+            Pairs::Records(kvs.iter().map(|kv| self.add(kv)).collect())
         };
         (KvList { pairs, encoded_len }, expected)
     }

@@ -132,7 +132,8 @@ impl Watches {
 
     /// Stops using the store, which is being replaced.
     pub(crate) fn suspend(&mut self) {
-        (self.is_suspended, self.has_more) = (true, false);
+        self.is_suspended = true;
+        self.has_more = false;
     }
 
     /// Moves the watchers to the store that has replaced the previous one; see [`Watchers::rebase`].

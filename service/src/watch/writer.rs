@@ -269,7 +269,8 @@ impl WatchWriter<'_> {
             {
                 let part = &wire[unsent.start..][..self.capacity];
                 self.server.push_chunk(self.call, |out| out.extend_from_slice(part));
-                (self.capacity, unsent.start) = (0, unsent.start + part.len());
+                self.capacity = 0;
+                unsent.start = unsent.start + part.len();
                 position.skip += part.len();
                 continue;
             }
@@ -290,10 +291,13 @@ impl WatchWriter<'_> {
                 // forever.
                 return Err(StopReason::Lost);
             }
-            (self.capacity, position.skip) = (self.capacity - written, position.skip + written);
+            self.capacity = self.capacity - written;
+            position.skip = position.skip + written;
             position.record = slices.started_record(position.skip);
             if position.skip as u64 == wire::event_len(&event) {
-                (position.left, position.skip, position.count) = (next, 0, position.count - 1);
+                position.left = next;
+                position.skip = 0;
+                position.count = position.count - 1;
                 watches.events_sent += 1;
             }
         }

@@ -198,7 +198,8 @@ fn hash_parts_do_not_take_the_last_eighth_of_the_quota() {
     fill(&mut node, client, 5000, 1);
     let size = node.replica.store().db_size();
     let mut node = node.restart(|config| {
-        (config.history.chunk_bytes, config.quota_bytes) = (CHUNK_BYTES, Some(size * 17 / 16));
+        config.history.chunk_bytes = CHUNK_BYTES;
+        config.quota_bytes = Some(size * 17 / 16);
     });
     finish_maintenance(&mut node);
     assert!(

@@ -31,7 +31,8 @@ fn defragment(node: &mut Node, client: usize) -> Result<(), CallError> {
 fn defragment_fails_on_a_single_member_that_has_freed_nothing_until_its_disk_has_room() {
     for reserve_bytes in [0, 2 << 20] {
         let mut node = Node::with(|config| {
-            (config.history.segment_bytes, config.history.chunk_bytes) = (1 << 20, 64 << 10);
+            config.history.segment_bytes = 1 << 20;
+            config.history.chunk_bytes = 64 << 10;
             config.reserve_bytes = reserve_bytes;
         });
         let client = node.connect(WINDOW);
@@ -76,8 +77,10 @@ fn defragment_fails_on_a_follower_whose_full_disk_keeps_it_from_the_compaction()
 
 #[test]
 fn defragment_succeeds_during_an_alarm_of_the_quota() {
-    let configure =
-        |config: &mut Config| (config.quota_bytes, config.reserve_bytes) = (Some(1 << 20), 1 << 20);
+    let configure = |config: &mut Config| {
+        config.quota_bytes = Some(1 << 20);
+        config.reserve_bytes = 1 << 20;
+    };
     let mut node = Node::with(configure);
     let client = node.connect(WINDOW);
     let (write, mut last) = (put("a", &"v".repeat(50_000)), 0);
@@ -98,14 +101,19 @@ fn defragment_succeeds_during_an_alarm_of_the_quota() {
 /// A member that is restored or imported during an alarm has no reserve file either.
 #[test]
 fn defragment_frees_everything_on_a_member_that_lacks_only_its_reserve() {
-    let mut node = Node::with(|config| (config.quota_bytes, config.reserve_bytes) = (Some(1 << 20), 0));
+    let mut node = Node::with(|config| {
+        config.quota_bytes = Some(1 << 20);
+        config.reserve_bytes = 0;
+    });
     let client = node.connect(WINDOW);
     let (write, mut last) = (put("a", &"v".repeat(50_000)), 0);
     while let Ok(response) = node.call::<pb::PutResponse>(client, PUT, &write) {
         last = revision(&response.header);
     }
-    let mut node =
-        node.restart(|config| (config.quota_bytes, config.reserve_bytes) = (Some(1 << 20), 1 << 20));
+    let mut node = node.restart(|config| {
+        config.quota_bytes = Some(1 << 20);
+        config.reserve_bytes = 1 << 20;
+    });
     let client = node.connect(WINDOW);
     let compact = pb::CompactionRequest { revision: last, physical: false };
     node.call::<pb::CompactionResponse>(client, COMPACT, &compact).unwrap();

@@ -37,9 +37,12 @@ impl Reader {
 
     /// Starts a call, and sends all `requests` at once. Only a stream of requests is left open.
     fn start(&mut self, path: &str, requests: &[impl Message]) -> u32 {
-        let frame = |message: Vec<u8>| match self.is_compressed {
-            true => frame_message(&compress(&message), true),
-            false => frame_message(&message, false),
+        let frame = |message: Vec<u8>| {
+            if self.is_compressed {
+                frame_message(&compress(&message), true)
+            } else {
+                frame_message(&message, false)
+            }
         };
         let body: Vec<u8> = requests.iter().map(Message::encode_to_vec).flat_map(frame).collect();
         let headers: &[_] = if self.is_compressed { &[("grpc-encoding", "gzip")] } else { &[] };

@@ -731,7 +731,8 @@ fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
 fn delete_and_compaction_free_space_on_a_full_disk() {
     const KEYS: usize = 400;
     let mut node = Node::with(|config| {
-        (config.history.segment_bytes, config.history.chunk_bytes) = (1 << 20, 64 << 10);
+        config.history.segment_bytes = 1 << 20;
+        config.history.chunk_bytes = 64 << 10;
         config.reserve_bytes = 2 << 20;
     });
     let client = node.connect(WINDOW);
@@ -766,7 +767,8 @@ fn delete_and_compaction_free_space_on_a_full_disk() {
 
 /// Makes every history chunk cold as soon as it has been written.
 fn no_cache(config: &mut engine::replica::Config) {
-    (config.history.cache_bytes, config.history.mapped_bytes) = (0, 0);
+    config.history.cache_bytes = 0;
+    config.history.mapped_bytes = 0;
 }
 
 /// Returns a DER-encoded certificate with the common name `name`.

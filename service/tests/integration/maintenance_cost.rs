@@ -53,9 +53,12 @@ fn wal_fills_no_more_files_with_zeroes_once_it_has_recycled_a_segment() {
     // These are the server's sizes divided by 256. Each put takes a block of its own, as at a moderate rate.
     const SEGMENT_BYTES: u64 = 256 << 10;
     let mut node = Node::with(|config| {
-        (config.checkpoint_log_bytes, config.reserve_bytes) = (SEGMENT_BYTES, 0);
-        (config.wal.block_bytes_max, config.wal.entry_bytes_max) = (4 << 10, 4 << 10);
-        (config.wal.segment_bytes_first, config.wal.segment_bytes) = (SEGMENT_BYTES / 16, SEGMENT_BYTES);
+        config.checkpoint_log_bytes = SEGMENT_BYTES;
+        config.reserve_bytes = 0;
+        config.wal.block_bytes_max = 4 << 10;
+        config.wal.entry_bytes_max = 4 << 10;
+        config.wal.segment_bytes_first = SEGMENT_BYTES / 16;
+        config.wal.segment_bytes = SEGMENT_BYTES;
         config.wal.preallocated_bytes_min = SEGMENT_BYTES / 8;
     });
     let client = node.connect(WINDOW);

@@ -15,11 +15,16 @@ const TARGET_WRITES: u64 = TARGET_BYTES / 4096;
 
 /// Divides the server's sizes by 64.
 fn configure(config: &mut Config) {
-    (config.wal_target_bytes_min, config.checkpoint_log_bytes) = (TARGET_BYTES, 4 * TARGET_BYTES);
-    (config.wal.block_bytes_max, config.wal.entry_bytes_max) = (4 << 10, 32 << 10);
-    (config.wal.segment_bytes_first, config.wal.segment_bytes) = (TARGET_BYTES / 4, TARGET_BYTES);
-    (config.wal.preallocated_bytes_min, config.reserve_bytes) = (TARGET_BYTES / 2, 0);
-    (config.history.segment_bytes, config.history.chunk_bytes) = (1 << 20, 64 << 10);
+    config.wal_target_bytes_min = TARGET_BYTES;
+    config.checkpoint_log_bytes = 4 * TARGET_BYTES;
+    config.wal.block_bytes_max = 4 << 10;
+    config.wal.entry_bytes_max = 32 << 10;
+    config.wal.segment_bytes_first = TARGET_BYTES / 4;
+    config.wal.segment_bytes = TARGET_BYTES;
+    config.wal.preallocated_bytes_min = TARGET_BYTES / 2;
+    config.reserve_bytes = 0;
+    config.history.segment_bytes = 1 << 20;
+    config.history.chunk_bytes = 64 << 10;
 }
 
 /// Adds about `bytes` to the history.
@@ -90,7 +95,8 @@ fn follower_that_misses_several_checkpoints_catches_up_from_the_wal() {
             config.initial_members =
                 (1..=3).map(|id| Member { id: MemberId(id), ..Member::default() }).collect();
             config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
-            (config.raft.kept_entries_max, config.raft.memory_bytes) = (KEPT_ENTRIES, 0);
+            config.raft.kept_entries_max = KEPT_ENTRIES;
+            config.raft.memory_bytes = 0;
         })
     };
     let mut cluster = TestCluster::new((1..=3).map(member).collect());

@@ -373,9 +373,10 @@ pub fn free_bytes(file: &File) -> io::Result<Option<u64>> {
 /// A caller that is waiting for free space retries repeatedly. Without this check, every attempt would fill
 /// the remaining space before failing.
 fn check_free_space(file: &File, len: u64) -> io::Result<()> {
-    match free_bytes(file)?.is_some_and(|free| free < len) {
-        true => Err(io::ErrorKind::StorageFull.into()),
-        false => Ok(()),
+    if free_bytes(file)?.is_some_and(|free| free < len) {
+        Err(io::ErrorKind::StorageFull.into())
+    } else {
+        Ok(())
     }
 }
 

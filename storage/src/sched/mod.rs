@@ -157,7 +157,8 @@ impl Scheduler {
                 state.tokens = TokenBucket::FULL;
             }
             seeded!(StarveBulk && class == Class::Bulk && self.load != WriteLoad::Idle, state.granted = 0);
-            (state.task_max, state.used) = (state.granted / waiting.max(1), 0);
+            state.task_max = state.granted / waiting.max(1);
+            state.used = 0;
         }
     }
 

@@ -190,7 +190,8 @@ impl Policy {
         for (class, shares) in Class::ALL.into_iter().zip(&mut self.shares) {
             let tasks = Task::ALL.iter().filter(|task| task.class() == class).count() as u32;
             for share in shares {
-                (share.min, share.max) = ((share.min / divisor).max(tasks), (share.max / divisor).max(tasks));
+                share.min = (share.min / divisor).max(tasks);
+                share.max = (share.max / divisor).max(tasks);
             }
         }
         self.assist_max /= divisor;

@@ -84,7 +84,8 @@ fn measured_time_keeps_a_task_to_its_share_however_wrong_its_estimates_are() {
             }
             scheduler.set_backlog(Task::ClientSnapshot, true);
             assert!(scheduler.used(Class::Maintenance) <= 1024);
-            (now, busy) = (now + took + SHORT, busy + took);
+            now = now + took + SHORT;
+            busy = busy + took;
             if let Wakeup::At(at) = scheduler.next_wakeup() {
                 now = now.max(at);
             }
@@ -111,7 +112,8 @@ fn task_with_cheap_and_expensive_slices_gets_its_share_of_the_time() {
             took += Duration::from_micros(400);
         }
         scheduler.end_sample(took);
-        (now, busy) = (now + took + SHORT, busy + took);
+        now = now + took + SHORT;
+        busy = busy + took;
         if let Wakeup::At(at) = scheduler.next_wakeup() {
             now = now.max(at);
         }

@@ -105,9 +105,10 @@ fn find_unreadable(scan: &FullScan, end: &ValidBlock) -> Option<LostSegment> {
         scan.corrupt_blocks.iter().any(|corrupt| (corrupt.file, corrupt.offset) == (end.file(), end.end()));
     scan.unreadable.iter().find_map(|&(file, offset)| {
         let FileName::Wal(segment) = file else { return None };
-        let may_hold_next = match segment == end.segment {
-            true => offset == end.end() || (offset > end.end() && is_next_corrupt),
-            false => segment > end.segment && offset == 0,
+        let may_hold_next = if segment == end.segment {
+            offset == end.end() || (offset > end.end() && is_next_corrupt)
+        } else {
+            segment > end.segment && offset == 0
         };
         may_hold_next.then_some(LostSegment { segment, damage: SegmentDamage::Unreadable { offset } })
     })

@@ -150,7 +150,8 @@ impl ExtentRead {
                     _ => {}
                 }
             }
-            (at, number) = (at + block_len, number + 1);
+            at = at + block_len;
+            number = number + 1;
         }
         entries.retain(|entry| self.indexes.contains(&entry.index));
         Ok(entries)

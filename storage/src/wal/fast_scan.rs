@@ -183,12 +183,13 @@ impl ScanContext<'_> {
         if header.last_index > self.applied {
             (self.on_unapplied)();
         }
-        let body = match self.is_checkpointed(&header) {
-            true => Body::Skipped,
-            false => match reader.body(at, &header)? {
+        let body = if self.is_checkpointed(&header) {
+            Body::Skipped
+        } else {
+            match reader.body(at, &header)? {
                 Some(body) => Body::Loaded(body),
                 None => return Ok(None),
-            },
+            }
         };
         let (segment, offset, read_at, start) = (reader.segment, at, at, None);
         let next = ValidBlock { header, header_crc, segment, offset, read_at, segment_start: start, body };

@@ -58,7 +58,8 @@ impl OlderBlocks {
                     Frame::Entry(entry)
                         if entry.index == index && term.is_none_or(|term| term == entry.term) =>
                     {
-                        (index, term) = (index.saturating_sub(1), None);
+                        index = index.saturating_sub(1);
+                        term = None;
                         entries.push(entry);
                     }
                     Frame::Entry(_) => break 'blocks,

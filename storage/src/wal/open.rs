@@ -138,14 +138,13 @@ fn fresh_segment(
     let long_enough = |segment: &Segment| segment.is_reusable(config.min_segment_bytes());
     let small_spare =
         Spare { number: spare_number, len: INITIAL_SEGMENT_BYTES.min(config.segment_bytes_first) };
-    let created = match recovered.fresh {
-        true => false,
-        false => match disk
-            .run(Op::Create { file: FileName::WalSpare(small_spare.number), len: small_spare.len })
-        {
+    let created = if recovered.fresh {
+        false
+    } else {
+        match disk.run(Op::Create { file: FileName::WalSpare(small_spare.number), len: small_spare.len }) {
             Err(error) if error.is_full() => false,
             created => created.map(|_| true)?,
-        },
+        }
     };
     let spare = if created {
         small_spare

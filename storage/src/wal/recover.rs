@@ -124,7 +124,8 @@ impl Recovered {
         self.clean_shutdown = false;
         // The checkpoint may be newer than what is left of the WAL.
         if self.hard_state.term < self.last().term {
-            (self.hard_state.term, self.hard_state.vote) = (self.last().term, None);
+            self.hard_state.term = self.last().term;
+            self.hard_state.vote = None;
         }
     }
 

@@ -192,7 +192,8 @@ impl Replay {
         let stale_term = self.applied_term.filter(|&term| term < applied.term);
         if stale_term.is_some() {
             self.entries.clear();
-            (self.conf_state, self.last) = (None, Some(EntryId { index: applied.index - 1, term: 0 }));
+            self.conf_state = None;
+            self.last = Some(EntryId { index: applied.index - 1, term: 0 });
         }
         if self.dropped_after_mark > 0 {
             warnings.push(format!(

@@ -438,11 +438,11 @@ impl BlockMatcher {
             return Ok(BoundaryContents::Nothing);
         }
         let body_is_valid = reader.body(at, &header)?.is_some();
-        Ok(match body_is_valid {
-            true if nonce_is_known => BoundaryContents::Block(header, crc),
-            true => BoundaryContents::Orphan,
-            false if nonce_is_known => BoundaryContents::Corrupt,
-            false => BoundaryContents::Nothing,
+        Ok(match (body_is_valid, nonce_is_known) {
+            (true, true) => BoundaryContents::Block(header, crc),
+            (true, false) => BoundaryContents::Orphan,
+            (false, true) => BoundaryContents::Corrupt,
+            (false, false) => BoundaryContents::Nothing,
         })
     }
 }

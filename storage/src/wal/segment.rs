@@ -208,7 +208,8 @@ impl SegmentAllocator {
     /// that. Only the first block of a segment causes a write of its own.
     pub(super) fn on_block_durable(&mut self, segment: u64, block: u64) {
         self.is_manifest_due |= segment != self.manifest.durable_segment;
-        (self.manifest.durable_segment, self.manifest.durable_block) = (segment, block);
+        self.manifest.durable_segment = segment;
+        self.manifest.durable_block = block;
     }
 
     /// Schedules a write of the manifest, unless the one on disk is up to date.
@@ -368,13 +369,17 @@ impl SegmentAllocator {
                 self.is_write_blocked = true;
             }
             (FileOp::WriteManifest(_), Err(error)) if is_full(&error) => {
-                (self.is_manifest_due, self.is_write_blocked) = (true, true);
+                self.is_manifest_due = true;
+                self.is_write_blocked = true;
             }
             (_, Err(error)) => return Err(error),
             (FileOp::Stamp(spare), Ok(())) => self.stamped = Some(spare),
             (FileOp::WriteManifest(manifest), Ok(())) => self.durable_manifest = manifest,
             (FileOp::Create(spare), Ok(())) => self.spares.push_back(spare),
-            (FileOp::Promote(segment), Ok(())) => (self.next, self.is_manifest_due) = (Some(segment), true),
+            (FileOp::Promote(segment), Ok(())) => {
+                self.next = Some(segment);
+                self.is_manifest_due = true;
+            }
             (FileOp::Recycle(spare), Ok(())) => {
                 self.forget_free_segment();
                 self.spares.push_back(spare);
@@ -396,7 +401,8 @@ impl SegmentAllocator {
         self.cycle_bytes = (!low_on_space).then(|| self.needed_bytes().max(earlier_bytes));
         self.releasable = self.checkpoint;
         seeded!(ReleaseWalEarly, self.releasable = upto);
-        (self.checkpoint, self.manifest.checkpoint) = (upto, upto);
+        self.checkpoint = upto;
+        self.manifest.checkpoint = upto;
         self.manifest.released = self.manifest.released.max(self.releasable);
         self.advance_freed();
         self.refresh_manifest();
@@ -405,7 +411,8 @@ impl SegmentAllocator {
 
     /// Keeps the releasable segments with entries after `index`, or the newest `bytes_max` bytes of them.
     pub(super) fn keep_after(&mut self, index: u64, bytes_max: u64) {
-        (self.kept_after, self.kept_bytes_max) = (index, bytes_max);
+        self.kept_after = index;
+        self.kept_bytes_max = bytes_max;
         self.advance_freed();
     }
 
@@ -441,7 +448,8 @@ impl SegmentAllocator {
 
     /// Allows another attempt to create a spare after the disk was full.
     pub(super) fn retry_space(&mut self) {
-        (self.disk_full, self.is_write_blocked) = (false, false);
+        self.disk_full = false;
+        self.is_write_blocked = false;
     }
 
     /// Returns whether preallocation has stopped because the disk is full.

@@ -110,7 +110,10 @@ impl World {
         self.position += 1;
         let term = self.state().term + 1;
         let vote = Some(1 + self.rng.below(3));
-        self.step(|state| (state.term, state.vote) = (term, vote));
+        self.step(|state| {
+            state.term = term;
+            state.vote = vote;
+        });
         let commit = self.applied.index;
         self.writer.push_hard_state(self.position, HardState { term, vote: vote.map(MemberId), commit });
     }

@@ -101,10 +101,12 @@ impl Member {
     fn open(has_frontend: bool, has_auth: bool) -> Member {
         let mut config = replica::Config::new(1, MemberId(1), 1);
         config.reserve_bytes = 0;
-        (config.index_limits.page_count_max, config.index_limits.frame_count_max) = (1 << 12, 1 << 12);
+        config.index_limits.page_count_max = 1 << 12;
+        config.index_limits.frame_count_max = 1 << 12;
         config.wal.entry_bytes_max = 64 << 10;
         let segment_bytes = config.wal.min_segment_bytes();
-        (config.wal.segment_bytes_first, config.wal.segment_bytes) = (segment_bytes, segment_bytes);
+        config.wal.segment_bytes_first = segment_bytes;
+        config.wal.segment_bytes = segment_bytes;
         config.wal.preallocated_bytes_min = 0;
         let (mut disk, now) = (MemDisk::new(), Instant::now());
         let mut replica = open::open(config, &mut disk, None, 1 << 40, now).expect(NO_FAILURE).replica;

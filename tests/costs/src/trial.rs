@@ -168,9 +168,10 @@ impl Bench {
         heap.track(|| member.disconnect());
 
         frame::split(&member.output).try_for_each(|frame| client.handle_frame(&frame))?;
-        let (instructions, charged_units) = match counts_instructions {
-            true => self.callgrind.count(has_auth, &input)?,
-            false => (0, member.charged_units() - units_before),
+        let (instructions, charged_units) = if counts_instructions {
+            self.callgrind.count(has_auth, &input)?
+        } else {
+            (0, member.charged_units() - units_before)
         };
         Ok(Cost {
             instructions,
@@ -205,7 +206,8 @@ fn send(
             if len + encoded.len() > MESSAGE_BYTES_MAX {
                 break;
             }
-            (len, total) = (len + encoded.len(), with_next);
+            len = len + encoded.len();
+            total = with_next;
             let id = stream.unwrap_or_else(|| client.open_call(route.path, headers));
             client.send_data(id, &frame_message(&encoded, false), stream.is_none());
         }

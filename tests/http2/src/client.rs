@@ -204,7 +204,8 @@ impl Client {
         if block.iter().any(|(name, _)| name == "grpc-status") {
             let status = Status::from_headers(&block).filter(|status| status.code >= 0);
             let status = status.ok_or_else(|| invalid(format!("malformed gRPC status in {block:?}")))?;
-            (stream.status, stream.message) = (Some(status.code as u32), status.message);
+            stream.status = Some(status.code as u32);
+            stream.message = status.message;
         }
         stream.blocks.push(block);
         stream.shape.push(if whole.has(flag::END_STREAM) { "HEADERS+END" } else { "HEADERS" });

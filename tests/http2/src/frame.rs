@@ -113,7 +113,8 @@ impl Frame {
         let mut padding = 0;
         if self.has(flag::PADDED) {
             let (&length, after) = rest.split_first().ok_or_else(too_short)?;
-            (padding, rest) = (length as usize, after);
+            padding = length as usize;
+            rest = after;
         }
         if self.kind == FrameKind::Headers && self.has(flag::PRIORITY) {
             rest = rest.get(5..).ok_or_else(too_short)?;
@@ -161,7 +162,9 @@ pub fn headers(stream: u32, mut block: &[u8], mut flags: u8) -> Vec<u8> {
     let (mut bytes, mut kind) = (Vec::new(), FrameKind::Headers);
     while block.len() > FRAME_SIZE_MAX {
         bytes.extend(raw(kind, flags, stream, &block[..FRAME_SIZE_MAX]));
-        (kind, flags, block) = (FrameKind::Continuation, 0, &block[FRAME_SIZE_MAX..]);
+        kind = FrameKind::Continuation;
+        flags = 0;
+        block = &block[FRAME_SIZE_MAX..];
     }
     bytes.extend(raw(kind, flags | flag::END_HEADERS, stream, block));
     bytes

@@ -51,9 +51,10 @@ impl Encoder {
                 (":authority", _) => put(&mut block, &[0x01], &[value]),
                 (":path", _) => put(&mut block, &[0x04], &[value]),
                 ("content-type", "application/grpc") => {
-                    match mem::replace(&mut self.has_content_type, true) {
-                        true => block.push(0xbe),
-                        false => put(&mut block, &[0x5f], &[value]),
+                    if mem::replace(&mut self.has_content_type, true) {
+                        block.push(0xbe)
+                    } else {
+                        put(&mut block, &[0x5f], &[value])
                     }
                 }
                 ("content-type", _) => put(&mut block, &[0x0f, 0x10], &[value]),
@@ -145,7 +146,9 @@ fn take_integer(block: &mut &[u8], prefix_bits: u32) -> usize {
     let (mut continues, mut shift) = (value == prefix_max, 0);
     while continues {
         let byte = next();
-        (value, continues, shift) = (value + ((byte & 0x7f) << shift), byte >= 0x80, shift + 7);
+        value = value + ((byte & 0x7f) << shift);
+        continues = byte >= 0x80;
+        shift = shift + 7;
     }
     value
 }

@@ -748,9 +748,12 @@ impl Check {
             assert!(started.elapsed() < 3 * PROGRESS_TIMEOUT, "no kill hit an upload");
             let mut backup = self.start_backup(&["--snapshot-interval=1s"])?;
             backup.wait_for_line("saved a snapshot")?;
-            let has_begun = || match self.variant == Variant::S3 {
-                true => self.storage.partial_snapshots().iter().any(|file| file.ends_with("part.1")),
-                false => !self.storage.partial_snapshots().is_empty(),
+            let has_begun = || {
+                if self.variant == Variant::S3 {
+                    self.storage.partial_snapshots().iter().any(|file| file.ends_with("part.1"))
+                } else {
+                    !self.storage.partial_snapshots().is_empty()
+                }
             };
             backup.wait("an upload", has_begun)?;
             backup.process.kill()?;

@@ -105,9 +105,10 @@ impl Requests {
             };
             let needs_root =
                 self.avoids_ambiguity && (matches!(call, Call::Txn(_)) || !self.alarms.is_empty());
-            let user = match self.random.percent(root_percent) || needs_root {
-                true => Some(ROOT),
-                false => Some(*self.random.pick(&USERS)).filter(|_| self.random.percent(97)),
+            let user = if self.random.percent(root_percent) || needs_root {
+                Some(ROOT)
+            } else {
+                Some(*self.random.pick(&USERS)).filter(|_| self.random.percent(97))
             };
             if needs_root && self.has_jwts {
                 // An old token would lead to a denial.
@@ -130,7 +131,8 @@ impl Requests {
 
     /// Drops the connection and the tokens, so that the server can be restarted before the next request.
     pub(super) fn disconnect(&mut self) {
-        (self.conn, self.logged_in) = (None, Vec::new());
+        self.conn = None;
+        self.logged_in = Vec::new();
     }
 
     /// Attaches a key to a new lease, and waits until the server has revoked that.
@@ -205,7 +207,10 @@ impl Requests {
     fn on_success(&mut self, call: &Call) {
         match call {
             Call::AuthEnable(_) => self.is_auth_enabled = true,
-            Call::AuthDisable(_) => (self.is_auth_enabled, self.logged_in) = (false, Vec::new()),
+            Call::AuthDisable(_) => {
+                self.is_auth_enabled = false;
+                self.logged_in = Vec::new();
+            }
             Call::Alarm(alarm) if alarm.action == AlarmAction::Activate as i32 => self.alarms.push(*alarm),
             Call::RoleGrantPermission(grant) => {
                 self.permissions.extend(grant.perm.clone().map(|perm| (grant.name.clone(), perm)));

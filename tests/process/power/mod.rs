@@ -168,9 +168,12 @@ impl Run {
         let events = self.recordings.concat();
         let (first, last) = (events[0].time_ns, events[events.len() - 1].time_ns);
         let mut times: Vec<u64> = (0..images)
-            .map(|_| match random.percent(50) {
-                true => first + random.below(last - first),
-                false => random.pick(&events).time_ns,
+            .map(|_| {
+                if random.percent(50) {
+                    first + random.below(last - first)
+                } else {
+                    random.pick(&events).time_ns
+                }
             })
             .collect();
         times.sort_unstable();

@@ -214,12 +214,11 @@ fn send_requests(address: SocketAddr, client: (&str, &str, u32, u32), is_done: &
     while !is_done.load(Ordering::Relaxed) {
         for at in 0..writes + reads {
             let key = format!("{prefix}{}", numbers.next().unwrap_or_default());
-            let request = match at < writes {
-                true => Request::grpc("/etcdserverpb.KV/Put", &requests::put(key, &*value).encode_to_vec()),
-                false => {
-                    let get = requests::get(format!("{prefix}0")).encode_to_vec();
-                    Request::grpc("/etcdserverpb.KV/Range", &get)
-                }
+            let request = if at < writes {
+                Request::grpc("/etcdserverpb.KV/Put", &requests::put(key, &*value).encode_to_vec())
+            } else {
+                let get = requests::get(format!("{prefix}0")).encode_to_vec();
+                Request::grpc("/etcdserverpb.KV/Range", &get)
             };
             client.conn().exchange(&request.with("user-agent", agent))?;
         }

@@ -86,11 +86,12 @@ impl AuthChecker {
         };
         let before = std::mem::take(&mut self.possible);
         self.possible = before.clone().into_iter().filter_map(apply).collect();
-        match self.possible.is_empty() {
-            false => Ok(()),
-            true => Err(format!(
+        if self.possible.is_empty() {
+            Err(format!(
                 "users and roles: {request:?} returned {response:?}, which is impossible in any of {before:?}"
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 

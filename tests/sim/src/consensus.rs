@@ -151,10 +151,13 @@ impl ConsensusChecker {
             ));
         }
         // The commit index on disk is only a hint, so it may be lower after a restart.
-        (known.term, known.commit, known.applied) = (raft.term(), raft.commit_index(), raft.applied_index());
+        known.term = raft.term();
+        known.commit = raft.commit_index();
+        known.applied = raft.applied_index();
         known.is_leader = false;
         known.may_recover = may_lack_data;
-        (known.conf, known.conf_index) = (raft.conf_state().clone(), conf_index);
+        known.conf = raft.conf_state().clone();
+        known.conf_index = conf_index;
         Ok(())
     }
 
@@ -262,7 +265,9 @@ impl ConsensusChecker {
             check_follower_commit(node, raft, &before, self.durable_on_leader.get(&now.0).copied())?;
         }
         let unchanged = (known.term, known.commit) == (now.0, now.1) && !became_leader;
-        (known.term, known.commit, known.applied) = now;
+        known.term = now.0;
+        known.commit = now.1;
+        known.applied = now.2;
         known.is_leader = raft.is_leader();
         if unchanged {
             return Ok(None);

@@ -105,7 +105,8 @@ impl<'a> DumpReader<'a> {
     /// fails.
     pub fn advance(&mut self, replica: &Replica) -> Result<(), DumpError> {
         let view = replica.view();
-        (self.dump.revision, self.dump.compacted) = (view.revision.0, view.compacted.0);
+        self.dump.revision = view.revision.0;
+        self.dump.compacted = view.compacted.0;
         self.dump.alarms = replica.store().alarms().map(|(member, kind)| (member.0, kind)).collect();
         let last = view.now()?.last;
         while (self.keys.len() as u64) < last.0 {
@@ -169,7 +170,8 @@ impl<'a> DumpReader<'a> {
                 let expected = self.parts.get(&wrong.seq);
                 return Err(DumpError::Violation(format!("{wrong:?} is stored, but {expected:?} is right")));
             }
-            (rows, from) = (rows + 1, Seq(last.0 + 1));
+            rows = rows + 1;
+            from = Seq(last.0 + 1);
         }
         Ok(rows)
     }

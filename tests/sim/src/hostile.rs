@@ -96,7 +96,8 @@ impl Attack {
 
     /// Returns a new connection, and forgets the calls on the previous one.
     pub fn connect(&mut self) -> SimulatedConnection {
-        (self.streams, self.watch_stream) = (Vec::new(), None);
+        self.streams = Vec::new();
+        self.watch_stream = None;
         // A client that has no window to begin with never receives anything to return credit for.
         SimulatedConnection::new(
             if self.window == 0 { Reading::OnRequest } else { self.reading },

@@ -115,7 +115,8 @@ impl StickinessChecker {
             Payload::Append { .. } | Payload::Heartbeat { .. }
                 if (raft.leader(), raft.term()) == (Some(message.from), message.term) =>
             {
-                (contacts.leader, contacts.has_evidence) = (Some((message.term, now + STICKY_TIME)), false);
+                contacts.leader = Some((message.term, now + STICKY_TIME));
+                contacts.has_evidence = false;
             }
             _ => {}
         }

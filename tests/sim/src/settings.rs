@@ -192,8 +192,10 @@ impl Settings {
 
     /// Makes members hold no applied entries in memory, and keep an intact WAL for their followers.
     pub fn serve_followers_from_the_wal(&mut self) {
-        (self.log_memory_bytes, self.kept_entries_max) = (0, None);
-        (self.catch_up_wal_bytes, self.wal_read_fault_one_in) = (u64::MAX, 0);
+        self.log_memory_bytes = 0;
+        self.kept_entries_max = None;
+        self.catch_up_wal_bytes = u64::MAX;
+        self.wal_read_fault_one_in = 0;
     }
 
     /// Enables lease checkpoints, which are used in the runs with an even number of clients.
@@ -205,18 +207,22 @@ impl Settings {
     /// and the log is compacted often.
     pub fn use_for_catch_up(&mut self, append_bytes_max: u64) {
         self.retain_no_entries();
-        (self.catch_up_wal_bytes, self.wal_read_fault_one_in) = (u64::MAX, 0);
+        self.catch_up_wal_bytes = u64::MAX;
+        self.wal_read_fault_one_in = 0;
         // Half of the runs evict every applied entry, and the others send some from memory.
         self.log_memory_bytes = if self.log_memory_bytes == 0 { 0 } else { 1 << 20 };
         self.append_bytes_max = Some(append_bytes_max);
-        (self.foreground_divisor, self.background_divisor) = (1, 1);
-        (self.checkpoint_entries, self.checkpoint_idle) = (15, Duration::from_secs(2));
+        self.foreground_divisor = 1;
+        self.background_divisor = 1;
+        self.checkpoint_entries = 15;
+        self.checkpoint_idle = Duration::from_secs(2);
     }
 
     /// Makes every process write no checkpoint in a short run, and apply only a few entries per iteration. A
     /// restart then replays the whole WAL in many steps.
     pub fn replay_slowly(&mut self) {
-        (self.checkpoint_entries, self.checkpoint_idle) = (10_000, Duration::from_secs(3_600));
+        self.checkpoint_entries = 10_000;
+        self.checkpoint_idle = Duration::from_secs(3_600);
         self.foreground_divisor = 4096;
     }
 
@@ -233,11 +239,16 @@ impl Settings {
     /// Chooses the small limits of a [fairness run](crate::fairness), and removes the latencies. A call then
     /// takes a number of iterations that depends only on the server, so the work in them measures its delay.
     pub fn use_for_fairness(&mut self, input_units: u32, client_memory_bytes: usize) {
-        (self.is_for_fairness, self.may_enable_auth) = (true, false);
-        (self.input_units, self.client_memory_bytes) = (input_units, client_memory_bytes);
-        (self.disk_us, self.stall_one_in) = (1, u64::MAX);
-        (self.foreground_divisor, self.background_divisor) = (64, 16);
-        (self.checkpoint_entries, self.checkpoint_idle) = (1_000, Duration::from_secs(2));
+        self.is_for_fairness = true;
+        self.may_enable_auth = false;
+        self.input_units = input_units;
+        self.client_memory_bytes = client_memory_bytes;
+        self.disk_us = 1;
+        self.stall_one_in = u64::MAX;
+        self.foreground_divisor = 64;
+        self.background_divisor = 16;
+        self.checkpoint_entries = 1_000;
+        self.checkpoint_idle = Duration::from_secs(2);
     }
 
     /// Chooses the settings of a [writer run](crate::fairness::writers). The share of a client and the grants of
@@ -246,9 +257,11 @@ impl Settings {
         let divisor = 16;
         // Two floods make memory short, so that their connections wait for answers.
         self.use_for_fairness(service::Config::INPUT_UNITS / divisor, 1280 << 10);
-        (self.foreground_divisor, self.background_divisor) = (divisor, divisor);
-        (self.unit_time, self.request_bytes_max, self.txn_ops_max) =
-            (Some(unit_time), request_bytes_max, txn_ops_max);
+        self.foreground_divisor = divisor;
+        self.background_divisor = divisor;
+        self.unit_time = Some(unit_time);
+        self.request_bytes_max = request_bytes_max;
+        self.txn_ops_max = txn_ops_max;
         // An odd number disables lease checkpoints, so that only clients add entries to the log.
         self.clients |= 1;
     }
@@ -256,25 +269,30 @@ impl Settings {
     /// Chooses the settings of a [liveness run](crate::liveness). Only an injected fault makes a member slow, and
     /// most runs have no cache for the history, so that apply and client reads need the disk.
     pub fn use_for_liveness(&mut self, rng: &mut Pcg) {
-        (self.stall_one_in, self.wal_read_fault_one_in) = (u64::MAX, 0);
-        (self.foreground_divisor, self.background_divisor) = (1, 1);
+        self.stall_one_in = u64::MAX;
+        self.wal_read_fault_one_in = 0;
+        self.foreground_divisor = 1;
+        self.background_divisor = 1;
         self.input_units = service::Config::INPUT_UNITS;
         self.checkpoint_entries = self.checkpoint_entries.max(15);
-        (self.seal_after, self.checkpoint_idle) = (Duration::from_millis(100), Duration::from_secs(2));
+        self.seal_after = Duration::from_millis(100);
+        self.checkpoint_idle = Duration::from_secs(2);
         self.append_bytes_max = None;
         self.history.chunk_bytes = self.history.chunk_bytes.min(16 << 10);
         if !rng.one_in(3) {
             self.history.cache_bytes = 0;
         }
         // Mappings and hashes read in the background. Without them, someone waits for every read.
-        (self.history.mapped_bytes, self.corruption_checks) = (0, CheckSchedule::default());
+        self.history.mapped_bytes = 0;
+        self.corruption_checks = CheckSchedule::default();
         self.history_unwritten_max = rng.one_in(2).then_some(64 << 10);
         self.inflight_bytes_max = rng.clone().one_in(2).then_some(128 << 10);
     }
 
     /// Lets a member keep as many entries and as much history unwritten as the server does.
     pub fn use_default_backlogs(&mut self) {
-        (self.inflight_bytes_max, self.history_unwritten_max) = (None, None);
+        self.inflight_bytes_max = None;
+        self.history_unwritten_max = None;
     }
 
     /// Returns the replica configuration for these settings.
@@ -294,10 +312,11 @@ impl Settings {
         config.raft.append_bytes_max = self.append_bytes_max.unwrap_or(config.raft.append_bytes_max);
         config.raft.inflight_bytes_max = self.inflight_bytes_max.unwrap_or(config.raft.inflight_bytes_max);
         config.raft.kept_entries_max = self.kept_entries_max.unwrap_or(config.raft.kept_entries_max);
-        (config.raft.memory_bytes, config.catch_up_wal_bytes) =
-            (self.log_memory_bytes, self.catch_up_wal_bytes);
+        config.raft.memory_bytes = self.log_memory_bytes;
+        config.catch_up_wal_bytes = self.catch_up_wal_bytes;
         if self.is_for_fairness {
-            (config.raft.apply_gap_max, config.raft.uncommitted_bytes_max) = (256, 1 << 20);
+            config.raft.apply_gap_max = 256;
+            config.raft.uncommitted_bytes_max = 1 << 20;
         }
         config.corruption_checks = self.corruption_checks;
         config.scrub_interval = self.scrub_interval;
@@ -316,7 +335,8 @@ impl Settings {
         config.index_limits = pager::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
         if self.is_for_fairness {
             // There is no quota, and one flood of campaigns with long names adds more than 4 MiB of keys.
-            (config.index_limits.page_count_max, config.index_limits.frame_count_max) = (16_384, 8192);
+            config.index_limits.page_count_max = 16_384;
+            config.index_limits.frame_count_max = 8192;
         }
         config.reserve_bytes = 32 << 10;
         config.checkpoint_entries = self.checkpoint_entries;

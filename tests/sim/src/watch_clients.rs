@@ -89,7 +89,8 @@ impl WatchClients {
 
     /// Makes the clients reconnect and act at random again.
     pub fn resume_activity(&mut self) {
-        (self.is_draining, self.is_away) = (false, false);
+        self.is_draining = false;
+        self.is_away = false;
     }
 
     /// Returns the number of events that all watchers have received since the last verification.

@@ -169,9 +169,10 @@ impl Watcher {
             return Ok(());
         }
         let received_up_to = self.received.last().map_or(0, |received| received.revision);
-        let up_to = match all && !self.is_cancelled {
-            true => model.revision(),
-            false => received_up_to.max(self.progress_revision).min(model.revision()),
+        let up_to = if all && !self.is_cancelled {
+            model.revision()
+        } else {
+            received_up_to.max(self.progress_revision).min(model.revision())
         };
         if received_up_to > model.revision() {
             return Err(format!(

@@ -149,7 +149,8 @@ impl Call {
             Call::MemberRemove(request) => request.id = id(request.id),
             Call::MemberPromote(request) => request.id = id(request.id),
             Call::MemberUpdate(request) => {
-                (request.id, request.peer_ur_ls) = (id(request.id), urls(&request.peer_ur_ls));
+                request.id = id(request.id);
+                request.peer_ur_ls = urls(&request.peer_ur_ls);
             }
             _ => {}
         }

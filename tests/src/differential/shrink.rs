@@ -77,7 +77,8 @@ fn reduce<F, T: Clone, E>(
         let suffix = &items[items.len() - tail..];
         match attempt(suffix)? {
             ReplayResult::Fails(found, length) => {
-                (failure, items) = (found, suffix[..length].to_vec());
+                failure = found;
+                items = suffix[..length].to_vec();
                 break;
             }
             ReplayResult::Passes => tail *= 2,

@@ -26,9 +26,10 @@ fn normalize_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse)
         return;
     }
     if sort_values_hidden {
-        match response.more {
-            true => response.kvs.fill(KeyValue::default()),
-            false => response.kvs.sort_by(|a, b| a.key.cmp(&b.key)),
+        if response.more {
+            response.kvs.fill(KeyValue::default())
+        } else {
+            response.kvs.sort_by(|a, b| a.key.cmp(&b.key))
         }
         return;
     }

@@ -35,7 +35,8 @@ pub fn read(
         let mut rest = &unread[..];
         // Skip the five-byte gRPC message prefix.
         if !prefix_skipped && rest.len() >= 5 {
-            (prefix_skipped, rest) = (true, &rest[5..]);
+            prefix_skipped = true;
+            rest = &rest[5..];
         }
         while prefix_skipped && let Some((field, len)) = Field::decode(rest)? {
             match field {

@@ -96,7 +96,8 @@ fn supervise(
         }
         let bytes = log.metadata()?.len();
         if bytes != log_bytes {
-            (log_bytes, last_output) = (bytes, Instant::now());
+            log_bytes = bytes;
+            last_output = Instant::now();
         }
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             println!("{name}: still running: {}", last_lines(log, 1)?.concat());

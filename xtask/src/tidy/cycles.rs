@@ -273,7 +273,8 @@ fn parse_path<'t, 'a>(
         && is_import
         && keyword.text == "as"
     {
-        (binding, tokens) = (Some(alias.text.to_owned()), after);
+        binding = Some(alias.text.to_owned());
+        tokens = after;
     }
     if !segments.is_empty() {
         found.push(Reference { segments, binding, line });

@@ -45,7 +45,8 @@ pub(crate) fn measure(request: Request) -> Result<Usage, Box<dyn Error>> {
         client.exchange(&mut member, 100)?;
     }
     let mut client = Client::connect(&mut member, request)?;
-    (member.allocations, member.disk.bytes_written) = (Some(0), 0);
+    member.allocations = Some(0);
+    member.disk.bytes_written = 0;
     let (in_flight, batches) = request.batches();
     for _ in 0..batches {
         client.exchange(&mut member, in_flight)?;
@@ -113,10 +114,12 @@ impl Member {
         // Small files and tables keep the start short, and the puts that are counted span several checkpoints.
         config.reserve_bytes = 0;
         config.checkpoint_log_bytes = 256 << 10;
-        (config.index_limits.page_count_max, config.index_limits.frame_count_max) = (1 << 14, 1 << 14);
+        config.index_limits.page_count_max = 1 << 14;
+        config.index_limits.frame_count_max = 1 << 14;
         config.wal.entry_bytes_max = 64 << 10;
         let segment_bytes = config.wal.min_segment_bytes();
-        (config.wal.segment_bytes_first, config.wal.segment_bytes) = (segment_bytes, segment_bytes);
+        config.wal.segment_bytes_first = segment_bytes;
+        config.wal.segment_bytes = segment_bytes;
         config.wal.preallocated_bytes_min = 0;
         let (mut disk, now) = (CountingDisk::default(), Instant::now());
         let mut replica = open::open(config, &mut disk, None, 1 << 40, now).expect(NO_FAILURE).replica;

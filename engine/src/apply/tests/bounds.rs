@@ -209,9 +209,10 @@ fn sorted_range_reports_its_memory_and_holds_only_what_its_limit_needs() {
     let mut held_max = |limit, in_txn| {
         let range =
             Range { limit, order: SortOrder::Descend, target: SortTarget::Value, ..Range::of(all_keys()) };
-        let mut read = match in_txn {
-            false => world.begin_range(&range).unwrap(),
-            true => world.begin_txn(&Txn { success: vec![Op::Range(range)], ..Txn::default() }),
+        let mut read = if in_txn {
+            world.begin_txn(&Txn { success: vec![Op::Range(range)], ..Txn::default() })
+        } else {
+            world.begin_range(&range).unwrap()
         };
         let mut held_max = 0;
         while world.read_slice(&mut read).is_none() {

@@ -223,7 +223,8 @@ fn run(seed: u64, commands: usize, slice_max: usize, evict_one_in: usize, reside
     let mut generator = RequestGenerator { pool: &pool, random: Random(!seed), revision: 1, compacted: -1 };
     let mut responses = Vec::new();
     for n in 0..commands {
-        (generator.revision, generator.compacted) = (model.revision(), model.compacted());
+        generator.revision = model.revision();
+        generator.compacted = model.compacted();
         let write = if n % 40 == 39 { deactivate_alarm(n) } else { generator.write() };
         let mut pending = world.begin(&write);
         let published = world.store.view().revision.0;
@@ -293,7 +294,8 @@ fn begin_read(
     reads: &mut Vec<ExpectedRead>,
     generator: &mut RequestGenerator<'_>,
 ) {
-    (generator.revision, generator.compacted) = (model.revision(), model.compacted());
+    generator.revision = model.revision();
+    generator.compacted = model.compacted();
     let (read, expected, description) = if generator.one_in(4) {
         let txn = generator.read_txn();
         (Ok(world.begin_txn(&txn)), model.read(&txn), format!("{txn:?}"))

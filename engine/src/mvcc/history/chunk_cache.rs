@@ -209,7 +209,8 @@ impl History {
 
     fn unmap(&mut self, first: Seq) {
         let slot = self.records.finished.find_by_seq_mut(first).expect("a mapped chunk is in the directory");
-        (slot.mapped, slot.misses) = (None, 0);
+        slot.mapped = None;
+        slot.misses = 0;
         let info = slot.info;
         self.cache.mapped.remove(&first);
         self.cache.mapped_bytes -= self.mapping_cost(&info);

@@ -192,10 +192,12 @@ impl ColdRecords {
     ///
     /// The caller must follow up with [`ColdRecords::started`] or [`ColdRecords::cancel`].
     pub fn take(&mut self) -> Option<LoadRequest> {
-        match self.has_next() {
-            false => None,
-            true if self.can_map() => self.mapping_queue.pop_front(),
-            true => self.queue.pop_front().or_else(|| self.list_queue.pop_front()),
+        if !self.has_next() {
+            None
+        } else if self.can_map() {
+            self.mapping_queue.pop_front()
+        } else {
+            self.queue.pop_front().or_else(|| self.list_queue.pop_front())
         }
     }
 

@@ -100,7 +100,8 @@ impl History {
         let Some(tracker) = &mut self.delta_tracker else { return Vec::new() };
         let mut deltas = std::mem::take(&mut tracker.deltas);
         if deltas.iter().any(|delta| matches!(delta, HistoryDelta::Finished(_))) {
-            (tracker.bytes, tracker.rows) = (0, 0);
+            tracker.bytes = 0;
+            tracker.rows = 0;
         }
         // Compare bytes rather than records, because a checkpoint appends padding without a record. A copy
         // made now contains that padding, so older copies must receive it too, or the next append would not
@@ -110,7 +111,8 @@ impl History {
             && active.filled() > tracker.bytes
         {
             deltas.push(HistoryDelta::Appended(active.appended_since(tracker.bytes, tracker.rows)));
-            (tracker.bytes, tracker.rows) = (active.filled(), active.table().len());
+            tracker.bytes = active.filled();
+            tracker.rows = active.table().len();
         }
         deltas
     }
@@ -128,7 +130,8 @@ impl Records {
         if let Some(active) = self.active.as_ref().filter(|active| !active.table().is_empty()) {
             copy.apply_delta(HistoryDelta::Appended(active.appended_since(0, 0)));
         }
-        (copy.last_seq, copy.last_main) = (self.last_seq, self.last_main);
+        copy.last_seq = self.last_seq;
+        copy.last_main = self.last_main;
         copy
     }
 
@@ -145,12 +148,14 @@ impl Records {
                     .table()
                     .row(active.table().len() - 1)
                     .expect("an append leaves at least one record");
-                (self.last_seq, self.last_main) = (last, main);
+                self.last_seq = last;
+                self.last_main = main;
                 self.active = Some(active);
             }
             HistoryDelta::Finished(slot) => {
                 self.active = None;
-                (self.last_seq, self.last_main) = (slot.info.last_seq, slot.info.last_main);
+                self.last_seq = slot.info.last_seq;
+                self.last_main = slot.info.last_main;
                 self.finished.push(slot);
             }
             HistoryDelta::Evicted(first) => {
@@ -160,7 +165,8 @@ impl Records {
             }
             HistoryDelta::Mapped { first, table, bytes } => {
                 if let Some(slot) = self.finished.find_by_seq_mut(first) {
-                    (slot.table, slot.mapped) = (Some(table), Some(bytes));
+                    slot.table = Some(table);
+                    slot.mapped = Some(bytes);
                 }
             }
             HistoryDelta::Unmapped(first) => {

@@ -138,7 +138,8 @@ impl HistoryImporter {
         if self.offset > 0 {
             self.write();
             self.ops.push_back(Op::Sync { file: FileName::History(self.segment) });
-            (self.segment, self.offset) = (self.segment + 1, 0);
+            self.segment = self.segment + 1;
+            self.offset = 0;
         }
     }
 }

@@ -230,9 +230,10 @@ impl History {
         disk: &mut dyn Disk,
     ) -> Result<History, HistoryError> {
         let mut history = History::new(config);
-        (history.records.last_seq, history.records.last_main) =
-            (Seq(mark.last_seq), Revision(mark.last_main));
-        (history.segment, history.offset) = (mark.segment, mark.offset);
+        history.records.last_seq = Seq(mark.last_seq);
+        history.records.last_main = Revision(mark.last_main);
+        history.segment = mark.segment;
+        history.offset = mark.offset;
         let files = disk.list().map_err(HistoryError::Disk)?;
         // A listed segment may be gone already. A newer checkpoint may have become durable, allowed its
         // deletion, and then been corrupted, so that recovery fell back to this checkpoint.
@@ -397,7 +398,9 @@ impl History {
         };
         let jump = self.jumps.push(new.prev, seq, version);
         self.active_with_space(record::HEADER_LEN + new.wire_len(), seq, new.main).append(seq, jump, new);
-        (self.records.last_seq, self.records.last_main, self.in_transaction) = (seq, new.main, true);
+        self.records.last_seq = seq;
+        self.records.last_main = new.main;
+        self.in_transaction = true;
         seq
     }
 
@@ -502,7 +505,8 @@ impl History {
                 self.write_queue.write(self.segment, self.offset + self.submitted as u64, data, None);
                 self.submitted = active.filled();
             }
-            (mark.written, mark.records) = (active.filled() as u32, active.records());
+            mark.written = active.filled() as u32;
+            mark.records = active.records();
         }
         self.write_queue.barrier();
         mark

@@ -52,7 +52,8 @@ impl<'a> Prefetch<'a> {
     /// Adds the chunk that starts at record `first`, which completes the batch.
     pub fn add_run(&mut self, first: Seq) {
         self.misses.push(CacheMiss::Run(first));
-        (self.examined, self.bytes) = (EXAMINED_MAX, self.bytes + BYTES_MAX);
+        self.examined = EXAMINED_MAX;
+        self.bytes = self.bytes + BYTES_MAX;
     }
 
     /// Returns the loads to request, and an estimate of their total size in bytes.

@@ -51,9 +51,10 @@ impl<'a> Iterator for Run<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let (seq, _, offset) = self.table.row(self.positions.next()?)?;
-        Some(match self.is_mapped {
-            true => Record::verified(self.bytes, offset, seq).ok_or(CacheMiss::Run(self.table.first_seq())),
-            false => Ok(Record::trusted(&self.bytes[offset..])),
+        Some(if self.is_mapped {
+            Record::verified(self.bytes, offset, seq).ok_or(CacheMiss::Run(self.table.first_seq()))
+        } else {
+            Ok(Record::trusted(&self.bytes[offset..]))
         })
     }
 }

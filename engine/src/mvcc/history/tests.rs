@@ -88,10 +88,11 @@ fn write_versions(history: &mut History, count: u64, value_len: usize) -> Vec<Se
         let other = Change::Put { value: &value, created: main, version: 1, lease: LeaseId::NONE };
         history.append(&NewRecord { main, sub: 1, prev: None, key: b"bystander", change: other });
         history.end_transaction();
-        (prev, seqs) = (Some(seq), {
+        prev = Some(seq);
+        seqs = {
             seqs.push(seq);
             seqs
-        });
+        };
     }
     seqs
 }

@@ -165,7 +165,8 @@ impl Items {
             if with.abs_diff(target) > left.abs_diff(target) {
                 break;
             }
-            (left, cut) = (with, cut + 1);
+            left = with;
+            cut = cut + 1;
         }
         // If that split does not fit, the new entry has shortened the common prefix. It is then the first or
         // the last entry, and the others fit in a page without it.

@@ -151,7 +151,8 @@ pub fn estimate_first_leaves<R: ReadPages>(
         while slot + 1 < node.count()
             && let Some(rest) = rank.checked_sub(node.child(slot)?.live)
         {
-            (rank, slot) = (rest, slot + 1);
+            rank = rest;
+            slot = slot + 1;
         }
         Ok(slot)
     })
@@ -172,7 +173,8 @@ fn leaves_between<R: ReadPages>(
         let last_position = last_slot + if first == last { 0 } else { first_node.count() };
         let children = last_position.saturating_sub(first_slot + 1) as u64;
         between = between.saturating_mul(TYPICAL_CHILDREN).saturating_add(children);
-        (first, last) = (first_node.child(first_slot)?.page, last_node.child(last_slot)?.page);
+        first = first_node.child(first_slot)?.page;
+        last = last_node.child(last_slot)?.page;
     }
     Ok(between.saturating_add(if first == last { 1 } else { 2 }))
 }

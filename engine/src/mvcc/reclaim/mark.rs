@@ -75,9 +75,10 @@ impl Reclaim {
             Some(last) => last,
             None => *scan.last.insert(history.records().last_seq_at(scan.watermark)?),
         };
-        let (summaries, resume_at) = match scan.next <= last {
-            true => history.scan(scan.next, last, BATCH_RECORDS.min(budget.steps as usize))?,
-            false => (Vec::new(), scan.next),
+        let (summaries, resume_at) = if scan.next <= last {
+            history.scan(scan.next, last, BATCH_RECORDS.min(budget.steps as usize))?
+        } else {
+            (Vec::new(), scan.next)
         };
         budget.steps -= (summaries.len() as u32).clamp(1, budget.steps);
         for record in summaries {

@@ -46,7 +46,8 @@ fn config() -> Config {
         preallocated_bytes_min: bytes,
         ..config.wal
     };
-    (config.history.segment_bytes, config.history.chunk_bytes) = (16 << 10, 8 << 10);
+    config.history.segment_bytes = 16 << 10;
+    config.history.chunk_bytes = 8 << 10;
     config.index_limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
     config.reserve_bytes = 0;
     config

@@ -181,9 +181,10 @@ fn check_loss(intact: &Snapshot, found: &Snapshot, loss: &LossReport, damage: &s
         for key in intact.current.keys().chain(found.current.keys()).filter(|key| !is_listed(key)) {
             let may_be_unnamed =
                 loss.unnamed_keys > 0 || (loss.is_checkpoint_lost && !loss.lost_revisions.is_empty());
-            let is_same = match loss.unconfirmed_keys.is_empty() {
-                true => found.current.get(key) == intact.current.get(key),
-                false => value(found, key) == value(intact, key),
+            let is_same = if loss.unconfirmed_keys.is_empty() {
+                found.current.get(key) == intact.current.get(key)
+            } else {
+                value(found, key) == value(intact, key)
             };
             assert!(
                 is_same || (may_be_unnamed && !found.current.contains_key(key)),

@@ -136,7 +136,8 @@ impl Scrubber {
                 Some(window) => (window.read(), Target::Index(window)),
                 None => {
                     self.passes += 1;
-                    (self.cursor, self.due_at) = (None, now.checked_add(self.interval));
+                    self.cursor = None;
+                    self.due_at = now.checked_add(self.interval);
                     return;
                 }
             },
@@ -145,7 +146,8 @@ impl Scrubber {
             self.due_at = Some(now + Duration::from_micros(len as u64 * 1_000_000 / self.bytes_per_second));
         }
         assert!(self.queued.is_none(), "the read of {target:?} would replace another");
-        (self.queued, self.target) = (Some(op), Some(target));
+        self.queued = Some(op);
+        self.target = Some(target);
     }
 
     pub(crate) fn poll_disk(&mut self) -> Option<(Token, Op)> {

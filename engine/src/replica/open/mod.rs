@@ -646,10 +646,8 @@ fn open_store(
     };
     let mut index = Index::new(writer, meta.root);
     // The version is checked first, because a newer release may have written rows that this one cannot read.
-    let cluster_row = |key: &[u8], row: &[u8]| match key == CLUSTER_KEY {
-        true => Row::parse(key, row).map(Some),
-        false => Some(None),
-    };
+    let cluster_row =
+        |key: &[u8], row: &[u8]| if key == CLUSTER_KEY { Row::parse(key, row).map(Some) } else { Some(None) };
     for row in read_table(&mut index, &mut loader, disk, Table::Member, cluster_row)? {
         if let Some(Row::Cluster(attributes)) = row {
             config.versions.check(attributes.version).map_err(Error::TooOld)?;

@@ -157,9 +157,10 @@ fn can_open(config: &Config, disk: &mut dyn Disk, nonce: u64, now: Instant) -> b
 
 fn check_repair_count(config: &Config, disk: &mut dyn Disk, marker: &Marker) -> Result<(), Error> {
     let repairs = quarantine::records(disk).map_err(Error::Quarantine)?.len();
-    match repairs >= config.repairs_max {
-        true => Err(Error::TooManyRepairs { reason: marker.reason.clone(), repairs }),
-        false => Ok(()),
+    if repairs >= config.repairs_max {
+        Err(Error::TooManyRepairs { reason: marker.reason.clone(), repairs })
+    } else {
+        Ok(())
     }
 }
 
@@ -226,7 +227,8 @@ fn with_older_entries(config: &Config, disk: &mut dyn Disk, recovered: &Recovere
     let is_same_log = longer.last() == recovered.last()
         && longer.entries.iter().any(|entry| entry.id() == recovered.boundary);
     let mut longer = is_same_log.then_some(longer)?;
-    (longer.hard_state, longer.warnings) = (recovered.hard_state, recovered.warnings.clone());
+    longer.hard_state = recovered.hard_state;
+    longer.warnings = recovered.warnings.clone();
     Some(longer)
 }
 

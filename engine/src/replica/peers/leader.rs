@@ -35,7 +35,8 @@ impl LeaderTracker {
     /// A follower can miss an election, so the same leader in a later term counts as a new one.
     pub(super) fn observe(&mut self, now: Instant, term: Term, leader: Option<MemberId>) -> bool {
         let has_changed = (self.term, self.leader) != (term, leader);
-        (self.term, self.leader) = (term, leader);
+        self.term = term;
+        self.leader = leader;
         if has_changed && leader.is_some() {
             self.elected_at = Some(now);
         }

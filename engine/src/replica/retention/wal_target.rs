@@ -39,9 +39,11 @@ impl WalTarget {
     pub(super) fn update(&mut self, now: Instant, store: &WritableStore) -> u64 {
         let bytes = (INDEX_FACTOR * store.pages().live_bytes()).max(store.history().size() / HISTORY_DIVISOR);
         if 2 * bytes >= self.peak_bytes {
-            (self.peak_bytes, self.justified_at) = (self.peak_bytes.max(bytes), now);
+            self.peak_bytes = self.peak_bytes.max(bytes);
+            self.justified_at = now;
         } else if now >= self.justified_at + SHRINK_DELAY {
-            (self.peak_bytes, self.justified_at) = (bytes, now);
+            self.peak_bytes = bytes;
+            self.justified_at = now;
         }
         self.peak_bytes.max(self.bytes_min)
     }

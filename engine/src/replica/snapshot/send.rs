@@ -418,7 +418,8 @@ impl SnapshotSender {
             Ordering::Less => {}
             Ordering::Equal => transfer.on_repeated_ack(now),
             Ordering::Greater => {
-                (transfer.acked, transfer.next) = (next, transfer.next.max(next));
+                transfer.acked = next;
+                transfer.next = transfer.next.max(next);
                 let bytes = transfer.window.on_progress(now, next);
                 transfer.meter.on_progress(now, bytes);
             }

@@ -161,7 +161,8 @@ impl SendWindow {
     /// Handles the first acknowledgement of everything before `next`, and returns the bytes that it covers.
     pub(super) fn on_progress(&mut self, now: Instant, next: Seq) -> usize {
         self.on_response(now);
-        (self.probes, self.is_probing) = (0, false);
+        self.probes = 0;
+        self.is_probing = false;
         self.awaited_probes.retain(|position| *position >= next);
         let (before, mut newest) = (self.in_flight_bytes, None);
         while let Some(chunk) = self.in_flight.pop_front_if(|chunk| chunk.end <= next) {
@@ -176,7 +177,8 @@ impl SendWindow {
 
     /// Records that the recipient is still taking part in the transfer.
     pub(super) fn on_response(&mut self, now: Instant) {
-        (self.responded_at, self.silent_since) = (now, now);
+        self.responded_at = now;
+        self.silent_since = now;
     }
 
     /// Handles a repeated acknowledgement of `next`. Returns whether it shows that the oldest chunk was lost.
@@ -218,7 +220,9 @@ impl SendWindow {
             self.awaited_probes.pop_front();
         }
         self.awaited_probes.push_back(newest.end);
-        (self.silent_since, self.probes, self.is_probing) = (now, self.probes.saturating_add(1), true);
+        self.silent_since = now;
+        self.probes = self.probes.saturating_add(1);
+        self.is_probing = true;
         true
     }
 
@@ -233,7 +237,8 @@ impl SendWindow {
     fn measure(&mut self, now: Instant, chunk: SentChunk) {
         let round_trip = now.saturating_duration_since(chunk.sent_at).max(Duration::from_micros(1));
         let rate = chunk.flight_bytes as f64 / round_trip.as_secs_f64();
-        (self.last_round_trip, self.peak_rate) = (round_trip, self.peak_rate.max(rate));
+        self.last_round_trip = round_trip;
+        self.peak_rate = self.peak_rate.max(rate);
         self.base_round_trip = self.base_round_trip.min(round_trip);
         if chunk.is_flight_minimal {
             // A delay that remains at the smallest window comes from other traffic or from a longer route.
@@ -280,7 +285,8 @@ mod tests {
             now = acked_at;
             let acked_bytes = window.on_progress(now, next);
             if now > clock.at(30_000) {
-                (bytes, queue) = (bytes + acked_bytes, queue.max(free_at.saturating_duration_since(now)));
+                bytes = bytes + acked_bytes;
+                queue = queue.max(free_at.saturating_duration_since(now));
             }
         }
         (bytes as f64 / 30.0 / f64::from(rate), queue)

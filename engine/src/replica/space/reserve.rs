@@ -101,7 +101,8 @@ impl DiskReserve {
     /// if it has, and the disk had no room.
     pub(super) fn probe(&mut self, now: Instant, since: Instant) -> bool {
         if matches!(self.state, FileState::Absent(_)) && self.probed_at.is_none_or(|at| at < since) {
-            (self.state, self.probed_at) = (FileState::ToCreate, Some(now.max(since)));
+            self.state = FileState::ToCreate;
+            self.probed_at = Some(now.max(since));
         }
         !matches!(self.state, FileState::Absent(_))
     }
@@ -147,7 +148,8 @@ impl DiskReserve {
             }
             // An operator may already have deleted the file to free space.
             (FileState::Deleting, outcome) if outcome.as_ref().err().is_none_or(DiskError::is_missing) => {
-                (self.is_space_scarce, self.checkpoints_due) = (true, CHECKPOINTS_TO_FREE_FILES);
+                self.is_space_scarce = true;
+                self.checkpoints_due = CHECKPOINTS_TO_FREE_FILES;
                 FileState::Absent(Some(now + RETRY_INTERVAL))
             }
             (_, Err(error)) => return Err(Fatal::History(HistoryError::Disk(error))),

@@ -49,7 +49,8 @@ impl WriteTracer {
     pub(super) fn on_appended(&mut self, entries: &[Entry], position: LogPosition) {
         for id in request_ids(entries) {
             if let Some((timings, latest)) = self.writes.get_mut(&id) {
-                (timings.appended_us, timings.durable_us) = (timings.offset_us(self.now), None);
+                timings.appended_us = timings.offset_us(self.now);
+                timings.durable_us = None;
                 *latest = Some(position);
                 self.appends.push_back((position, id));
             }

@@ -37,9 +37,10 @@ pub fn status(database: &Database<'_>) -> Result<SnapshotStatus, Error> {
                 let row = RowKey::parse(key).zip(KeyValue::parse(value));
                 let ((main, _, is_tombstone), kv) = row.ok_or_else(|| Error::malformed_row("key", key))?;
                 status.revision = main.0;
-                match is_tombstone {
-                    true => live_keys.remove(kv.key),
-                    false => live_keys.insert(kv.key.into()),
+                if is_tombstone {
+                    live_keys.remove(kv.key)
+                } else {
+                    live_keys.insert(kv.key.into())
                 };
             } else if bucket == b"meta" && key == b"storageVersion" {
                 status.version = String::from_utf8_lossy(value).into_owned();

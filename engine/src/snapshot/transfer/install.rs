@@ -117,7 +117,8 @@ fn committed_header(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<Snapsho
         if rest == 0 {
             return Ok(None);
         }
-        (last, at) = (at, at + (PREFIX_LEN + rest) as u64);
+        last = at;
+        at = at + (PREFIX_LEN + rest) as u64;
     }
     let commit = SnapshotChunk::Commit.encode();
     let ends_at_commit = at == len && len - last == commit.len() as u64;

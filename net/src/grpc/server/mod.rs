@@ -218,9 +218,12 @@ impl Server {
         self.calls[id.0.slot()].on_response(self.uncompressed.len() as u64, &self.stats);
         let uncompressed = &self.uncompressed;
         // Like grpc-go, do not compress an empty message.
-        self.http.send_data(id.0, |out| match uncompressed.is_empty() {
-            true => frame::put(out, false, |_| {}),
-            false => frame::put(out, true, |out| gzip::deflate(uncompressed, out)),
+        self.http.send_data(id.0, |out| {
+            if uncompressed.is_empty() {
+                frame::put(out, false, |_| {})
+            } else {
+                frame::put(out, true, |out| gzip::deflate(uncompressed, out))
+            }
         });
         // Compression is about fifty times slower than copying, and has a high fixed cost.
         *self.http.work_left() -= (DEFLATE_UNITS + self.uncompressed.len()) as i64;

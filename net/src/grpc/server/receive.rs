@@ -101,18 +101,22 @@ impl Server {
             return None;
         }
         match metadata::read(self.http.fields(), self.config.route, &mut call.metadata) {
-            Ok((method, kind)) => (call.method, call.kind) = (method, kind),
+            Ok((method, kind)) => {
+                call.method = method;
+                call.kind = kind;
+            }
             Err(RpcError { http_status, status, explain }) => {
                 call.phase = CallPhase::Done;
-                match explain {
-                    true => finish_with_explanation(&mut self.http, id, http_status, &status),
-                    false => finish_trailers_only(
+                if explain {
+                    finish_with_explanation(&mut self.http, id, http_status, &status)
+                } else {
+                    finish_trailers_only(
                         &mut self.http,
                         id,
                         http_status,
                         call.metadata.content_type(),
                         &status,
-                    ),
+                    )
                 }
                 call.release(&mut self.http);
                 if http_status != b"200" {

@@ -198,15 +198,14 @@ impl Http2Connection {
             return self.on_request(id, end_stream);
         }
         let Some(key) = self.streams.find(id) else {
-            return match self.streams.was_reset(id) {
-                true => Ok(None),
-                // Stream IDs must increase. A lower ID that is not open was skipped or closed earlier
-                // (§5.1.1).
-                false if id < self.streams.last_id => {
-                    connection_error(Reason::ProtocolError, "stream id not rising")
-                }
-                false => connection_error(Reason::StreamClosed, "HEADERS on a closed stream"),
-            };
+            if self.streams.was_reset(id) {
+                return Ok(None);
+            }
+            // Stream IDs must increase. A lower ID that is not open was skipped or closed earlier (§5.1.1).
+            if id < self.streams.last_id {
+                return connection_error(Reason::ProtocolError, "stream id not rising");
+            }
+            return connection_error(Reason::StreamClosed, "HEADERS on a closed stream");
         };
         if self.streams.expect_mut(key).state == State::HalfClosedRemote {
             return Err(FrameError::Stream(id, Reason::StreamClosed));

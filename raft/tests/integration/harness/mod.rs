@@ -311,7 +311,8 @@ impl Cluster {
             self.nodes.remove(&id).expect("the member must be running");
         self.restore(id, disk);
         let node = self.node(id);
-        (node.auto_apply, node.disk_stalled) = (auto_apply, disk_stalled);
+        node.auto_apply = auto_apply;
+        node.disk_stalled = disk_stalled;
         self.observe(id);
     }
 
@@ -364,7 +365,8 @@ impl Cluster {
         if let Some(term) = node.disk.term(applied).filter(|_| can_checkpoint) {
             node.disk.conf_state = node.raft.conf_state().clone();
             node.disk.entries.retain(|entry| entry.index > applied);
-            (node.disk.boundary, node.disk.applied) = ((applied, term), applied);
+            node.disk.boundary = (applied, term);
+            node.disk.applied = applied;
             node.disk.recent.clear();
             node.disk.before = None;
         }

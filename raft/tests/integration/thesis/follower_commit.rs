@@ -142,7 +142,8 @@ fn follower_commits_only_when_its_own_write_has_completed() {
 #[test]
 fn follower_commits_nothing_until_it_has_applied_the_membership_changes_in_its_log() {
     let (mut raft, mut log) = (member(3, 2, &[]), entries(&[2, 2, 2]));
-    (log[1].kind, log[1].data) = (EntryKind::ConfChange, change_of(ConfChangeOp::AddLearner, 4).encode());
+    log[1].kind = EntryKind::ConfChange;
+    log[1].data = change_of(ConfChangeOp::AddLearner, 4).encode();
     step(&mut raft, 2, 2, append((0, 0), log, 0));
     step(&mut raft, 2, 2, durable(1));
     assert_eq!(raft.commit_index(), LogIndex(0));

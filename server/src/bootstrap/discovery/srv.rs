@@ -125,9 +125,10 @@ pub(crate) fn look_up_with_system(records: &str) -> Result<Vec<Target>, LookupEr
         .map(|record| (record.data().priority(), (record.data().target().to_string(), record.data().port())))
         .collect();
     targets.sort();
-    match targets.is_empty() {
-        true => Err(lookup_error(&"no such host")),
-        false => Ok(targets.into_iter().map(|(_, target)| target).collect()),
+    if targets.is_empty() {
+        Err(lookup_error(&"no such host"))
+    } else {
+        Ok(targets.into_iter().map(|(_, target)| target).collect())
     }
 }
 

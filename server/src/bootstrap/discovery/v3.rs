@@ -96,9 +96,10 @@ fn read_status(
     let end = format!("{}t", prefix.trim_end_matches('s'));
     let members = RangeRequest { key: prefix.into(), range_end: end.into(), ..RangeRequest::default() };
     let registered = registrations(retry(STEP, log, || block_on(client.range(&members))));
-    match registered.iter().take(size).any(|(other, _)| other == key) || registered.len() < size {
-        true => Ok((size, registered)),
-        false => Err(DiscoveryError::ClusterFull),
+    if registered.iter().take(size).any(|(other, _)| other == key) || registered.len() < size {
+        Ok((size, registered))
+    } else {
+        Err(DiscoveryError::ClusterFull)
     }
 }
 

@@ -302,9 +302,10 @@ fn check(
 
     let wal_bytes = source.tail.size_bytes + 2 * ETCD_SEGMENT_BYTES;
     let is_wal_apart = settings.wal_dir.is_some_and(|wal_dir| !is_same_device(wal_dir, &paths.member));
-    let needs = match is_wal_apart {
-        true => vec![(&paths.member, grown_bytes), (&paths.etcd_wal, wal_bytes)],
-        false => vec![(&paths.member, grown_bytes + wal_bytes)],
+    let needs = if is_wal_apart {
+        vec![(&paths.member, grown_bytes), (&paths.etcd_wal, wal_bytes)]
+    } else {
+        vec![(&paths.member, grown_bytes + wal_bytes)]
     };
     for (dir, needed_bytes) in needs {
         match free_bytes_in(dir)? {

@@ -86,9 +86,10 @@ impl Reactor {
             if self.tasks.is_stopped() {
                 return;
             }
-            let timeout = match is_idle && self.tasks.prepare_to_sleep() {
-                true => self.timers.next_deadline().map(|due| due.saturating_duration_since(Instant::now())),
-                false => Some(Duration::ZERO),
+            let timeout = if is_idle && self.tasks.prepare_to_sleep() {
+                self.timers.next_deadline().map(|due| due.saturating_duration_since(Instant::now()))
+            } else {
+                Some(Duration::ZERO)
             };
             self.ring.wait(timeout);
             self.tasks.receive_remote_wakeups();

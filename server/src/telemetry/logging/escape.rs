@@ -31,9 +31,10 @@ pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
-            match is_unprintable(character) {
-                true => text.extend(character.escape_default()),
-                false => text.push(character),
+            if is_unprintable(character) {
+                text.extend(character.escape_default())
+            } else {
+                text.push(character)
             }
         }
         text.extend(chunk.invalid().escape_ascii().map(char::from));

@@ -270,9 +270,10 @@ mod tests {
     fn files(dir: &Path) -> Vec<String> {
         let describe = |path: PathBuf| {
             let (name, file) = (path.file_name().unwrap().to_str().unwrap(), File::open(&path).unwrap());
-            let text = match name.ends_with(".gz") {
-                true => io::read_to_string(flate2::read::GzDecoder::new(file)),
-                false => io::read_to_string(file),
+            let text = if name.ends_with(".gz") {
+                io::read_to_string(flate2::read::GzDecoder::new(file))
+            } else {
+                io::read_to_string(file)
             };
             format!("{name}={}", text.unwrap())
         };

@@ -233,7 +233,9 @@ mod tests {
         one.update_counts(route("/v3lockpb.Lock/Lock"), &counts);
         one.update_counts(route("/etcdserverpb.KV/Put"), &counts);
         two.update_counts(route("/etcdserverpb.KV/Put"), &counts);
-        (counts.started, counts.handled[0], counts.handled[2]) = (2, 1, 1);
+        counts.started = 2;
+        counts.handled[0] = 1;
+        counts.handled[2] = 1;
         one.update_counts(route("/etcdserverpb.KV/Put"), &counts);
         let text = shared.render();
         let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;

@@ -299,9 +299,10 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
 
 /// Returns etcd's "request is too large" error if `len` exceeds `len_max`.
 pub(super) fn check_body_len(len: usize, len_max: usize) -> Result<(), Status> {
-    match len <= len_max {
-        true => Ok(()),
-        false => Err(Status::new(Code::ResourceExhausted, "etcdserver: request is too large")),
+    if len <= len_max {
+        Ok(())
+    } else {
+        Err(Status::new(Code::ResourceExhausted, "etcdserver: request is too large"))
     }
 }
 
@@ -342,7 +343,8 @@ impl<H: Host> JsonStream<H> {
         loop {
             if let Some(converting) = &mut self.converting {
                 let line = ready!(converting.as_mut().poll(context));
-                (self.converting, self.has_failed) = (None, line.is_err());
+                self.converting = None;
+                self.has_failed = line.is_err();
                 return Poll::Ready(Some(line.unwrap_or_else(|status| error_text(&self.method, &status))));
             }
             self.call.charge(0);

@@ -80,9 +80,10 @@ impl<'a> Reader<'a> {
     /// Moves to the next token and returns it.
     fn advance(&mut self) -> Result<&'a str, JsonError> {
         let rest = self.text[self.token_end..].trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
-        let len = match rest.starts_with(['{', '}', '[', ']']) {
-            true => 1,
-            false => value_len(rest.as_bytes())?.ok_or_else(|| self.error("unexpected end".into()))?,
+        let len = if rest.starts_with(['{', '}', '[', ']']) {
+            1
+        } else {
+            value_len(rest.as_bytes())?.ok_or_else(|| self.error("unexpected end".into()))?
         };
         self.token_start = self.text.len() - rest.len();
         self.token_end = self.token_start + len;

@@ -52,9 +52,10 @@ impl<H: Host> Session<'_, H> {
         let update = Request::RequestPut(put(&leader.key, &value, leader.lease));
         let response =
             self.txn(&if_create_revision(&leader.key, leader.rev, vec![update], Vec::new())).await?;
-        match response.succeeded {
-            true => Ok(ProclaimResponse { header: response.header }),
-            false => Err(ConcurrencyError::NotLeader),
+        if response.succeeded {
+            Ok(ProclaimResponse { header: response.header })
+        } else {
+            Err(ConcurrencyError::NotLeader)
         }
     }
 

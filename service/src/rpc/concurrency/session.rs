@@ -190,10 +190,12 @@ impl WatchStream {
         let response = poll_fn(|context| self.0.poll_message(context)).await;
         let response = response.ok_or(ConcurrencyError::WatchLost)?.map_err(ConcurrencyError::Call)?;
         let response = WatchResponse::decode(&response[..])?;
-        match response.canceled {
-            true if response.cancel_reason.is_empty() => Err(ConcurrencyError::WatchLost),
-            true => Err(ConcurrencyError::WatchCancelled(response.cancel_reason)),
-            false => Ok(response),
+        if !response.canceled {
+            Ok(response)
+        } else if response.cancel_reason.is_empty() {
+            Err(ConcurrencyError::WatchLost)
+        } else {
+            Err(ConcurrencyError::WatchCancelled(response.cancel_reason))
         }
     }
 }

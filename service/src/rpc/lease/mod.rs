@@ -76,9 +76,10 @@ pub(super) fn time_to_live(
         _ => None,
     };
     let listing = LeaseKeyScan::new(id, context.caller.clone(), leader_times);
-    Ok(match wants_keys {
-        true => Action::Scan(ScanKind::LeaseKeys(Box::new(listing))),
-        false => Action::message(listing.encode_response(context.now, replica)),
+    Ok(if wants_keys {
+        Action::Scan(ScanKind::LeaseKeys(Box::new(listing)))
+    } else {
+        Action::message(listing.encode_response(context.now, replica))
     })
 }
 

@@ -21,10 +21,12 @@ pub(super) fn empty(queues_writes: bool) -> Node {
             config.raft.apply_gap_max = 8;
         }
         config.reserve_bytes = 0;
-        (config.index_limits.page_count_max, config.index_limits.frame_count_max) = (1 << 14, 1 << 14);
+        config.index_limits.page_count_max = 1 << 14;
+        config.index_limits.frame_count_max = 1 << 14;
         config.wal.entry_bytes_max = 600 << 10;
         let bytes = config.wal.min_segment_bytes();
-        (config.wal.segment_bytes_first, config.wal.segment_bytes) = (bytes, bytes);
+        config.wal.segment_bytes_first = bytes;
+        config.wal.segment_bytes = bytes;
         config.wal.preallocated_bytes_min = 0;
         // Charges are sampled between iterations. With a larger grant, many scans could grow and finish within
         // one iteration, and only their heap would be seen.

@@ -520,7 +520,8 @@ impl Writer {
     fn finish_push(&mut self, position: u64) {
         assert!(position >= self.position, "WAL position decreased from {} to {position}", self.position);
         if position > self.position {
-            (self.previous_position, self.position) = (self.position, position);
+            self.previous_position = self.position;
+            self.position = position;
         }
         if self.failure.is_some() {
             self.queued.clear();

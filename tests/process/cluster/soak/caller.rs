@@ -62,7 +62,9 @@ impl<'a> Caller<'a> {
             Err(error) => error.to_string(),
         };
         ensure!(since.elapsed() < PROGRESS_TIMEOUT, "no member serves a client; the last error is {error}");
-        (self.client, self.index, self.failing_since) = (None, self.index + 1, Some(since));
+        self.client = None;
+        self.index = self.index + 1;
+        self.failing_since = Some(since);
         thread::sleep(RETRY_DELAY);
         Ok(None)
     }

@@ -125,7 +125,8 @@ impl ResumingWatch<'_> {
         while self.revision < revision {
             ensure!(started.elapsed() < PROGRESS_TIMEOUT, "it is silent after revision {}", self.revision);
             let Ok(response) = self.receive() else {
-                (self.stream, self.index) = (None, self.index + 1);
+                self.stream = None;
+                self.index = self.index + 1;
                 thread::sleep(RETRY_DELAY);
                 continue;
             };

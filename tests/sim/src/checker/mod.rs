@@ -156,7 +156,9 @@ impl Checker {
         }
         let call = &mut self.calls[call];
         assert_eq!(call.ended, NEVER, "received a second reply to {:?}", call.request);
-        (call.ended, call.ended_at, call.reply) = (self.moment, self.now, Some(reply));
+        call.ended = self.moment;
+        call.ended_at = self.now;
+        call.reply = Some(reply);
     }
 
     /// Records that a member has published all revisions up to `revision` by the current time.
@@ -693,9 +695,10 @@ impl Checker {
         }
         for call in &self.calls {
             let Some(revision) = call.reply.as_ref().and_then(Reply::revision) else { continue };
-            let least = match call.request.is_serializable() {
-                true => self.observed_in_process(call),
-                false => seen.before(call.started),
+            let least = if call.request.is_serializable() {
+                self.observed_in_process(call)
+            } else {
+                seen.before(call.started)
             };
             if revision < least {
                 return Err(format!(

@@ -45,8 +45,13 @@ const STALLED_FOLLOWER: usize = 15;
 const SCENARIOS: [Scenario; 16] = {
     use scenarios::{busy, catching_up, faulty_majority, faulty_minority, idle, slow_disks, slow_links};
     let mut all: [Scenario; 16] = [faulty_minority; 16];
-    (all[1], all[3], all[5], all[7]) = (faulty_majority, slow_disks, slow_links, catching_up);
-    (all[9], all[11], all[13]) = (faulty_majority, busy, idle);
+    all[1] = faulty_majority;
+    all[3] = slow_disks;
+    all[5] = slow_links;
+    all[7] = catching_up;
+    all[9] = faulty_majority;
+    all[11] = busy;
+    all[13] = idle;
     all[STALLED_FOLLOWER] = scenarios::stalled_follower;
     all
 };
@@ -75,7 +80,8 @@ pub fn world(seed: u64) -> World {
         _ => 3,
     };
     let mut world = cluster::new_cluster(settings, seed, members, || Clock::random(&mut rng));
-    (world.membership.enabled, world.membership.strict) = (true, true);
+    world.membership.enabled = true;
+    world.membership.strict = true;
     world
 }
 

@@ -170,7 +170,8 @@ pub(super) fn faulty_majority(run: &mut Run<'_>) -> Step {
     }
     run.repair();
     run.service.on_disturbed(run.now());
-    (run.service.is_enforced, run.health.expectation) = (true, Expectation::HealthyMajority);
+    run.service.is_enforced = true;
+    run.health.expectation = Expectation::HealthyMajority;
     run.wait_beyond_recovery(ELECTION_TIMEOUT)
 }
 
@@ -178,7 +179,8 @@ pub(super) fn faulty_majority(run: &mut Run<'_>) -> Step {
 pub(super) fn stalled_follower(run: &mut Run<'_>) -> Step {
     let node = (run.leader()? + 1) % run.voter_count;
     run.connect_single(node)?;
-    (run.service.flawless_from, run.single_service.flawless_from) = (Some(run.now()), Some(run.now()));
+    run.service.flawless_from = Some(run.now());
+    run.single_service.flawless_from = Some(run.now());
     let hang = if run.rng.one_in(2) { Hang::WalWrites } else { Hang::Writes };
     run.inject(node, Fault::Hung(hang));
     for _ in 0..STALLED_TURN_COUNT {
@@ -201,7 +203,8 @@ pub(super) fn slow_disks(run: &mut Run<'_>) -> Step {
 
 /// Makes the links of one member or of all so slow that one message takes longer than the stuck timeout.
 pub(super) fn slow_links(run: &mut Run<'_>) -> Step {
-    (run.health.expectation, run.load) = (Expectation::Slow, Load::SmallPuts);
+    run.health.expectation = Expectation::Slow;
+    run.load = Load::SmallPuts;
     let only_node = run.rng.one_in(2).then(|| random_node(run));
     for node in (0..run.world.nodes()).filter(|node| only_node.is_none_or(|only| only == *node)) {
         slow_down_links(run, node, SLOW_BYTES_PER_SECOND);
@@ -252,7 +255,8 @@ pub(super) fn catching_up(run: &mut Run<'_>) -> Step {
 
 /// Leaves the cluster without requests for a while. The first ones afterwards must be served at once.
 pub(super) fn idle(run: &mut Run<'_>) -> Step {
-    (run.health.expectation, run.service.is_enforced) = (Expectation::Slow, true);
+    run.health.expectation = Expectation::Slow;
+    run.service.is_enforced = true;
     let load = std::mem::replace(&mut run.load, Load::Idle);
     run.wait(SLOW_TIME)?;
     run.load = load;

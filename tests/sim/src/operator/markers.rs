@@ -35,9 +35,10 @@ impl MarkerCoverage {
         if disk.content(FileName::Refounded).is_some() {
             return Err("it has founded a second cluster");
         }
-        match is_unverified && replica.status().rejection().is_none() {
-            true => Err("it serves an imported store that is not verified"),
-            false => Ok(()),
+        if is_unverified && replica.status().rejection().is_none() {
+            Err("it serves an imported store that is not verified")
+        } else {
+            Ok(())
         }
     }
 }

@@ -154,7 +154,8 @@ fn restore_some(site: &mut Site, _: Healthy) -> Result<Expectation, String> {
         let members = std::mem::replace(&mut site.members, old_members);
         let backup;
         (backup, healthy) = site.back_up()?;
-        (second, site.members) = (Some(backup), members);
+        second = Some(backup);
+        site.members = members;
     }
     let mut copies = vec![site.restore_on(&restored, &first)?, healthy.copies(&kept)];
     if let Some(second) = second {

@@ -102,7 +102,8 @@ impl Site {
             self.run_with_faults(steps, order)?;
             episodes.push(Episode { mistake, has_healed: self.recover(&expectation)? });
             for Host { directory, .. } in &mut self.hosts {
-                (directory.aside, directory.is_aside_outdated) = (None, false);
+                directory.aside = None;
+                directory.is_aside_outdated = false;
             }
             if expectation.is_last {
                 return Ok(());
@@ -179,9 +180,10 @@ impl Site {
                 }
             }
         }
-        match failures.is_empty() {
-            true => Ok(()),
-            false => Err(format!("the last copy of {} was destroyed: {failures:?}", copies.founding)),
+        if failures.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("the last copy of {} was destroyed: {failures:?}", copies.founding))
         }
     }
 

@@ -71,10 +71,13 @@ impl Site {
     pub fn new(seed: u64) -> Site {
         let mut rng = Pcg::new(seed ^ 0x09e7);
         let mut config = Settings::for_cluster(&mut rng, false).replica_config();
-        (config.scheduling, config.raft.election_ticks, config.repairs_max) = (Policy::DEFAULT, 4, 16);
+        config.scheduling = Policy::DEFAULT;
+        config.raft.election_ticks = 4;
+        config.repairs_max = 16;
         config.history.segment_bytes = config.history.segment_bytes.min(8 << 10);
         config.history.chunk_bytes = 4 << 10;
-        (config.wal.segment_bytes, config.reserve_bytes) = (config.wal.segment_bytes_first, 0);
+        config.wal.segment_bytes = config.wal.segment_bytes_first;
+        config.reserve_bytes = 0;
         config.trim_interval = Duration::from_secs(2);
         let count = if rng.one_in(6) { 5 } else { 3 };
         #[allow(clippy::disallowed_methods, reason = "only differences from the origin are used")]
@@ -187,7 +190,8 @@ impl Site {
             if cluster != config.cluster {
                 config.initial_members.clear();
             }
-            (config.cluster, config.has_lost_data) = (cluster, true);
+            config.cluster = cluster;
+            config.has_lost_data = true;
         }
         let (initial_members, cluster, now) = (config.initial_members.clone(), config.cluster, self.now);
         let opened = open::open_or_repair(config, &mut self.hosts[host].directory.disk, None, nonce, now);
@@ -213,7 +217,8 @@ impl Site {
         if let Some(damage) = damage.as_ref().filter(|_| !directory.may_be_damaged) {
             return Err(format!("an intact store was quarantined on host {host}: {damage}"));
         }
-        (directory.initial_members, directory.cluster) = (Some(initial_members), Some(cluster));
+        directory.initial_members = Some(initial_members);
+        directory.cluster = Some(cluster);
         // The files of the old store would damage the one that has replaced it.
         directory.aside.take_if(|(file, _)| {
             opened.was_repaired && matches!(file, FileName::Index | FileName::History(_))
@@ -228,9 +233,10 @@ impl Site {
     /// Accepts that `host` does not run because of `error`, provided that its files have been changed.
     pub(super) fn accept_refusal(&mut self, host: usize, error: &dyn fmt::Display) -> Result<(), String> {
         self.log(host, format_args!("refuses to run: {error}"));
-        match self.hosts[host].directory.may_be_damaged {
-            true => Ok(()),
-            false => Err(format!("host {host} cannot open the data directory: {error}")),
+        if self.hosts[host].directory.may_be_damaged {
+            Ok(())
+        } else {
+            Err(format!("host {host} cannot open the data directory: {error}"))
         }
     }
 
@@ -372,9 +378,10 @@ impl Site {
                 refusals.push((ended.peer.0, self.now));
             }
         }
-        match replica.store().has_alarm(AlarmKind::Corrupt) {
-            true => Err(format!("host {host} has a corruption alarm")),
-            false => Ok(()),
+        if replica.store().has_alarm(AlarmKind::Corrupt) {
+            Err(format!("host {host} has a corruption alarm"))
+        } else {
+            Ok(())
         }
     }
 

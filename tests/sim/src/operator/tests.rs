@@ -38,7 +38,8 @@ fn no_space_alarm_clears_itself_only_when_most_disks_have_room() {
     for seed in 0..12 {
         let mut site = Site::new(seed);
         site.config.auto_clear_no_space = true;
-        (site.config.quota_bytes, site.config.reserve_bytes) = (Some(200 << 10), RESERVE_BYTES);
+        site.config.quota_bytes = Some(200 << 10);
+        site.config.reserve_bytes = RESERVE_BYTES;
         site.require_convergence(None).unwrap();
         for _ in 0..20_000 {
             if site.has_no_space_alarm() {

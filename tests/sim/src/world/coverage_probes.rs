@@ -148,7 +148,10 @@ impl CoverageProbes {
         );
         let last = raft.last_index();
         let last = (last, raft.term_at(last).unwrap_or_default());
-        (state.role, state.term, state.commit, state.last) = (Some(role), term, commit, last);
+        state.role = Some(role);
+        state.term = term;
+        state.commit = commit;
+        state.last = last;
         elected
     }
 }

@@ -86,7 +86,8 @@ impl World {
         }
         self.trace.record(format_args!("{} node {} {how}\n", self.now.as_micros(), self.selected));
         let node = &mut self.nodes[self.selected];
-        (node.disk, node.unsynced_name) = (disk, None);
+        node.disk = disk;
+        node.unsynced_name = None;
         self.data_loss.victim = Some((self.selected, self.now));
         self.consensus.on_data_loss(self.selected);
     }

@@ -207,7 +207,8 @@ impl World {
         for node in 0..self.nodes.len() {
             self.select_node(node);
             let disk_state = &mut self.nodes[node].disk_state;
-            (disk_state.stalls_until, disk_state.is_full) = (Duration::ZERO, false);
+            disk_state.stalls_until = Duration::ZERO;
+            disk_state.is_full = false;
             let failed = std::mem::take(&mut disk_state.fails_one_in) > 0;
             self.disk_mut().set_capacity(None);
             // An operation in flight may already be marked to fail, so end the process now.

@@ -150,7 +150,8 @@ impl World {
             frontend.is_resuming = false;
         }
         if let Some(view) = frontend.new_view.take() {
-            (frontend.read_view, frontend.is_resuming) = (view, true);
+            frontend.read_view = view;
+            frontend.is_resuming = true;
             thread.scheduler_checker = SchedulerChecker::default();
         }
         let view = &mut frontend.read_view;

@@ -200,7 +200,8 @@ impl World {
             let Process { threads, replica, .. } = process.as_mut().expect("the process runs");
             // The clients grant little credit at a time, so a backlog of megabytes takes long to drain.
             if self.now > until && watch_clients.received_count() > received_count {
-                (until, received_count) = (self.now + DRAIN_TIME_MAX, watch_clients.received_count());
+                until = self.now + DRAIN_TIME_MAX;
+                received_count = watch_clients.received_count();
             }
             let is_quiet = threads.iter_mut().all(|thread| {
                 let counts = thread.dispatcher.stats().watches;

@@ -70,7 +70,8 @@ impl World {
         process.new_views.clear();
         for index in 0..process.frontends.len() {
             let frontend = &mut self.process().frontends[index];
-            (frontend.must_suspend, frontend.new_view) = (true, None);
+            frontend.must_suspend = true;
+            frontend.new_view = None;
             self.wake_frontend(index);
         }
     }
@@ -83,7 +84,9 @@ impl World {
             self.open_replica(true).inspect_err(|_| self.end_process("cannot reopen its replica"))?;
         let (now, process) = (self.now(), self.process());
         replica.inherit(now, &mut process.replica);
-        (process.replica, process.checkpoint_job, process.stage) = (replica, None, ReopenStage::Resuming);
+        process.replica = replica;
+        process.checkpoint_job = None;
+        process.stage = ReopenStage::Resuming;
         process.inspection.is_call_lost = true;
         process.threads[0].scheduler_checker = SchedulerChecker::default();
         self.on_replica_dropped();

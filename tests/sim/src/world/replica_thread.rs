@@ -71,9 +71,10 @@ impl World {
 
         let Process { threads, replica, .. } = self.process();
         let ServiceThread { dispatcher, scheduler_checker, .. } = &mut threads[0];
-        let wakeup = match is_open {
-            true => dispatcher.finish_replica_iteration(replica),
-            false => dispatcher.finish_iteration(replica.scheduler()),
+        let wakeup = if is_open {
+            dispatcher.finish_replica_iteration(replica)
+        } else {
+            dispatcher.finish_iteration(replica.scheduler())
         };
         scheduler_checker.check(now, replica.scheduler(), wakeup).map_err(RunError::Violation)?;
         self.spend_work_time();

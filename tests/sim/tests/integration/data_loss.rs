@@ -56,7 +56,8 @@ fn wiped_leader_or_follower_is_repaired_from_the_log_or_by_snapshot() {
 #[test]
 fn wiped_member_waits_for_every_voter_across_restarts_and_is_not_healthy() {
     let (mut world, leader, [wiped, other]) = populated_cluster(1, |world| {
-        (world.membership.enabled, world.membership.strict) = (true, true);
+        world.membership.enabled = true;
+        world.membership.strict = true;
     });
     let other_id = member_of(other, false).id;
     world.network.cut(other, wiped);

@@ -18,7 +18,8 @@ fn cluster(seed: u64, budget_bytes: u64) -> (World, usize, usize) {
     settings.retain_no_entries();
     settings.checkpoint_every_entry();
     settings.use_fast_disks();
-    (settings.log_memory_bytes, settings.catch_up_wal_bytes) = (0, budget_bytes);
+    settings.log_memory_bytes = 0;
+    settings.catch_up_wal_bytes = budget_bytes;
     settings.idle_periods = false;
     world.heal_all().unwrap();
     world.converge().unwrap();

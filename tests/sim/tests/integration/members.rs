@@ -18,7 +18,8 @@ use sim::world::members::member_of;
 /// Returns a converged three-member cluster with the strict reconfiguration check enabled.
 fn healthy_cluster(seed: u64) -> World {
     let mut world = cluster::without_faults(seed);
-    (world.membership.enabled, world.membership.strict) = (true, true);
+    world.membership.enabled = true;
+    world.membership.strict = true;
     world.heal_all().unwrap();
     wait_until_healthy(&mut world);
     world

@@ -138,10 +138,11 @@ fn valid_history(rng: &mut Pcg) -> History {
         }
         if rng.one_in(16) {
             history.events.push(Event::Crash);
-            match history.is_cluster {
+            if history.is_cluster {
                 // Only one call is interrupted. Other members may still complete the rest.
-                true => drop(open.pop()),
-                false => open.clear(),
+                open.pop();
+            } else {
+                open.clear();
             }
             continue;
         }
@@ -261,7 +262,10 @@ fn search(history: &History) -> bool {
         let mut found = Call { request, started, ended: usize::MAX, reply: None };
         for (at, event) in history.events.iter().enumerate().skip(started) {
             match event {
-                Event::End(index, reply) if *index == call => (found.ended, found.reply) = (at, Some(reply)),
+                Event::End(index, reply) if *index == call => {
+                    found.ended = at;
+                    found.reply = Some(reply);
+                }
                 Event::Crash if !history.is_cluster && found.ended == usize::MAX => found.ended = at,
                 _ => {}
             }
@@ -284,9 +288,12 @@ fn can_extend(calls: &[Call], done: u32, store: &Store, dump: &Dump) -> bool {
         let call = &calls[index];
         // The call cannot precede one that ended before it started, or follow one that started after it
         // ended.
-        let respects_real_time = calls.iter().enumerate().all(|(other, earlier)| match is_done(other) {
-            true => earlier.started < call.ended,
-            false => other == index || earlier.reply.is_none() || call.started < earlier.ended,
+        let respects_real_time = calls.iter().enumerate().all(|(other, earlier)| {
+            if is_done(other) {
+                earlier.started < call.ended
+            } else {
+                other == index || earlier.reply.is_none() || call.started < earlier.ended
+            }
         });
         let mut store = store.clone();
         respects_real_time

@@ -99,8 +99,10 @@ fn block_until_deadline(p: &mut Pair, call: impl Into<Call>, key: &str) {
     let request = call.into().request(&Normalizer::default()).with_timeout(Duration::from_millis(500));
     // A server may end an expired call with either a status or a stream reset, so the response is ignored.
     let _ = p.raw_with(&request, |outcome| {
-        (outcome.shape, outcome.end) = (String::new(), StreamEnd::Stream);
-        (outcome.blocks, outcome.body) = (Vec::new(), RawBody::Replies(Vec::new()));
+        outcome.shape = String::new();
+        outcome.end = StreamEnd::Stream;
+        outcome.blocks = Vec::new();
+        outcome.body = RawBody::Replies(Vec::new());
     });
     std::thread::sleep(Duration::from_millis(300));
     // With authentication, etcd fails to delete the key. Kontiki must do so by itself.

@@ -269,7 +269,9 @@ pub(super) const CASES: &[Case] = &[
             let compares = |count: usize| vec![compare("lim", TARGETS[0], RESULTS[0], None); count];
             let sized = |c: usize, s: usize, f: usize| {
                 let mut request = txn([], [], []);
-                (request.compare, request.success, request.failure) = (compares(c), reads(s), reads(f));
+                request.compare = compares(c);
+                request.success = reads(s);
+                request.failure = reads(f);
                 request
             };
             p.succeeds(sized(128, 128, 128));

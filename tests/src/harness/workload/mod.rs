@@ -267,7 +267,8 @@ impl Worker {
                 break;
             }
             record.failed_twice.extend(has_failed.then_some(failure));
-            (client, has_failed) = (None, true);
+            client = None;
+            has_failed = true;
             self.endpoint += usize::from(self.fails_over());
             thread::sleep(PAUSE_AFTER_ERROR);
         }

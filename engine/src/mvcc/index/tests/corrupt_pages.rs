@@ -72,7 +72,8 @@ proptest! {
         for (page_no, kind) in [root.page, PageNo(2)].into_iter().zip(kinds) {
             pages.corrupt(page_no, |page| {
                 page[PAGE_HEADER..].fill_with(|| random.next() as u8);
-                (page[KIND], page[FORMAT]) = (kind, FORMAT_VERSION);
+                page[KIND] = kind;
+        page[FORMAT] = FORMAT_VERSION;
                 // Set the count, heap and prefix length so that the header is valid and the random entries
                 // are reached.
                 page[FORMAT + 1..FORMAT + 9].copy_from_slice(&[count, 0, 0, 4, 0, 0, 3, 0]);

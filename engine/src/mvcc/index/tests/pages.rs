@@ -139,7 +139,8 @@ impl WritePages for TestPages {
         });
         self.pages[page_no].fill(0);
         self.pages[page_no][..PAGE_HEADER].copy_from_slice(&header(page_no));
-        (self.states[page_no], self.resident[page_no]) = (State::Private, true);
+        self.states[page_no] = State::Private;
+        self.resident[page_no] = true;
         PageNo(page_no as u32)
     }
 

@@ -240,14 +240,15 @@ impl KeyImporter {
     ) -> Result<(), Error> {
         self.seal(main != self.last_main)?;
         self.last_main = main;
-        let change = match is_tombstone {
-            true => Change::Delete,
-            false => Change::Put {
+        let change = if is_tombstone {
+            Change::Delete
+        } else {
+            Change::Put {
                 value: kv.value,
                 created: Revision(kv.create_revision),
                 version: kv.version,
                 lease: LeaseId(kv.lease),
-            },
+            }
         };
         let seq = Seq(self.builder.last().0.0 + 1);
         let jump = self.jumps.push(prev, seq, kv.version);

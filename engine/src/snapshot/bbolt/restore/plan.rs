@@ -81,7 +81,8 @@ impl<'a> RestorePlan<'a> {
         if bump > 0 {
             // etcdutl counts from the last row, and the resulting revision is part of every later hash.
             let revision = Revision(keys.last.0.0.saturating_add(bump)).max(revision);
-            (state, bumped) = (StoreState { revision, compacted: revision }, Some(revision));
+            state = StoreState { revision, compacted: revision };
+            bumped = Some(revision);
         }
         if state.revision.0 > REVISION_MAX {
             return Err(Error::Corrupt(format!(
@@ -162,12 +163,11 @@ impl<'a> KeyRow<'a> {
         let row = RowKey::parse(key).zip(KeyValue::parse(value));
         let ((main, sub, is_tombstone), kv) = row.ok_or_else(|| Error::malformed_row("key", key))?;
         let row = KeyRow { main, sub, is_tombstone, kv };
-        let is_well_formed = match row.is_bump() {
-            true => value.is_empty() && !is_tombstone && sub == 0 && main >= Revision::INITIAL,
-            false => {
-                main > Revision::INITIAL
-                    && (!is_tombstone || kv == KeyValue { key: kv.key, ..KeyValue::default() })
-            }
+        let is_well_formed = if row.is_bump() {
+            value.is_empty() && !is_tombstone && sub == 0 && main >= Revision::INITIAL
+        } else {
+            main > Revision::INITIAL
+                && (!is_tombstone || kv == KeyValue { key: kv.key, ..KeyValue::default() })
         };
         if !is_well_formed || main.0 > REVISION_MAX {
             return Err(Error::malformed_row("key", key));
@@ -493,7 +493,8 @@ fn decode_varint_fields<const N: usize>(mut message: &[u8]) -> Option<[i64; N]> 
     while let Some((&tag, rest)) = message.split_first() {
         let field = fields.get_mut(usize::from(tag >> 3).checked_sub(1)?)?;
         let (number, rest) = wire::read_varint(rest).filter(|_| tag & 7 == 0)?;
-        (*field, message) = (number as i64, rest);
+        *field = number as i64;
+        message = rest;
     }
     Some(fields)
 }

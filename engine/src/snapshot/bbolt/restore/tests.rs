@@ -562,7 +562,9 @@ fn mutate(rows: &mut Vec<TestRow>, rng: &mut Pcg) {
         4 => rows[at].kv.lease = number,
         _ => {
             let main = rows[at].main - 1;
-            (rows[at].main, rows[at].kv.mod_revision, rows[at].sub) = (main, main, 1);
+            rows[at].main = main;
+            rows[at].kv.mod_revision = main;
+            rows[at].sub = 1;
         }
     }
 }

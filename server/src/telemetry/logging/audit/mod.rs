@@ -136,7 +136,8 @@ impl BufferedSink {
         if !unwritten.is_empty()
             && let Err(error) = self.sink.write(&mut unwritten)
         {
-            (losses.error, lost) = (Some(error), count(unwritten));
+            losses.error = Some(error);
+            lost = count(unwritten);
         }
         shared.unwritten.fetch_sub(count(&self.lines) - lost, Ordering::Relaxed);
         shared.dropped.fetch_add(lost, Ordering::Relaxed);
@@ -281,7 +282,8 @@ impl LossReporter {
                 "lines of the audit log were dropped; check its output, or audit fewer prefixes",
                 &[("dropped-lines", &(total - self.reported)), ("error", &error)],
             );
-            (self.reported, self.next_report_at) = (total, Instant::now() + LOSS_REPORT_INTERVAL);
+            self.reported = total;
+            self.next_report_at = Instant::now() + LOSS_REPORT_INTERVAL;
         }
     }
 }

@@ -56,7 +56,9 @@ impl FileShares {
     /// Charges a line of `bytes` to `client`, and returns where it belongs.
     pub(super) fn charge(&mut self, now: Instant, client: ClientId, bytes: u64) -> Place {
         if now.saturating_duration_since(self.began_at) >= PERIOD {
-            (self.began_at, self.used_bytes, self.unnamed_bytes) = (now, BTreeMap::new(), 0);
+            self.began_at = now;
+            self.used_bytes = BTreeMap::new();
+            self.unnamed_bytes = 0;
         }
         let (is_named, unnamed_bytes_max) =
             (matches!(client, ClientId::Name(_)), UNNAMED_SHARES * self.share_bytes);

@@ -161,9 +161,10 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
         prefers_input: bool,
     ) -> Poll<io::Result<Event>> {
         for is_input in [prefers_input, !prefers_input] {
-            let event = match is_input {
-                true => self.poll_input(context, responses.call()),
-                false => responses.poll_line(context).map(|line| Ok(Event::Response(line))),
+            let event = if is_input {
+                self.poll_input(context, responses.call())
+            } else {
+                responses.poll_line(context).map(|line| Ok(Event::Response(line)))
             };
             if event.is_ready() {
                 return event;
