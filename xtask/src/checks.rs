@@ -152,6 +152,7 @@ pub(crate) fn ci() -> Vec<Check> {
         debug_check("process/quick", [get_etcd(&["etcd37"]), process_tests()]),
         debug_check("etcd-common/quick", [etcd_common.env("SUITE_TIMEOUT", "5m")]),
         debug_check("recovery-guide", [script("guides/disaster-recovery.sh", &[])]),
+        debug_check("production-guide", [script("guides/production.sh", &[])]),
         debug_check("counts", program("counts", &[])),
         check("costs", program("costs", &[])),
     ]);
@@ -173,6 +174,8 @@ pub(crate) fn release() -> Vec<Check> {
         packaged_check("power-cut", 110, [xtask(&["power-cut", "--server", &packaged_server()])]),
         packaged_check("tour", 50, [xtask(&["tour", "--server", &packaged_server()])]),
         packaged_check("recovery-guide", 50, [script("guides/disaster-recovery.sh", &[])]),
+        packaged_check("production-guide", 50, [script("guides/production.sh", &[])]),
+        packaged_check("patroni-guide", 60, [script("guides/patroni.sh", &[])]).after(&[ETCD]),
         debug_check("counts", program("counts", &[])).uses(100).after(&[DEBUG]),
         check("costs", program("costs", &[])).uses(100).after(&[DEBUG]),
     ]);
@@ -388,7 +391,7 @@ fn deployment_checks() -> Vec<Check> {
         let step = script("kubeadm/run.sh", &["--dist", &packages_dir("amd64"), scenario]);
         check(&format!("kubeadm/{scenario}"), [step]).uses(70).after(&[AMD64, ETCD]).locks("kubeadm")
     });
-    let files = ["dependencies", "workflows", "alerts"]
+    let files = ["dependencies", "workflows", "units", "alerts"]
         .map(|name| check(&format!("deploy/{name}"), [script("deploy/run.sh", &[name])]).uses(50));
     let others = [
         check("deploy/advisories", [Step::cargo(["deny", "--locked", "check", "advisories"])]).uses(50),

@@ -29,6 +29,11 @@ impl FileTree {
         self.add(path.into(), Entry::File { mode: 0o644, contents: contents.into() });
     }
 
+    /// Adds a file that only root can read.
+    pub(super) fn add_private_file(&mut self, path: impl Into<String>, contents: Vec<u8>) {
+        self.add(path.into(), Entry::File { mode: 0o600, contents });
+    }
+
     /// Adds a file that everybody can read and run.
     pub(super) fn add_executable(&mut self, path: impl Into<String>, contents: Vec<u8>) {
         self.add(path.into(), Entry::File { mode: 0o755, contents });

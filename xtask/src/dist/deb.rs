@@ -14,6 +14,9 @@ use super::{Commit, Error, NamedFile, read};
 /// The path of the configuration file, which dpkg keeps when the package is upgraded.
 const CONFIG_PATH: &str = "etc/default/kontiki";
 
+/// The path of the backup's configuration file, which dpkg keeps too. It may hold passwords.
+const BACKUP_CONFIG_PATH: &str = "etc/default/kontiki-backup";
+
 /// The path of the script that looks for etcd's data before each start of the service.
 const ETCD_CHECK_PATH: &str = "usr/libexec/kontiki/check-etcd-data";
 
@@ -31,7 +34,7 @@ pub(super) fn package(program: &Program, commit: &Commit) -> Result<NamedFile, E
         data.size_kib()
     );
     control.add_file("control", [read("deploy/host/debian/control")?, fields.into_bytes()].concat());
-    control.add_file("conffiles", format!("/{CONFIG_PATH}\n"));
+    control.add_file("conffiles", format!("/{CONFIG_PATH}\n/{BACKUP_CONFIG_PATH}\n"));
     for script in ["postinst", "prerm", "postrm"] {
         control.add_executable(script, read(format!("deploy/host/debian/{script}"))?);
     }
@@ -48,13 +51,12 @@ fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error
     let mut tree = FileTree::default();
     tree.add_executable("usr/bin/kontiki", program.binary.clone());
     tree.add_file(CONFIG_PATH, read("deploy/host/kontiki.env")?);
-    let unit = String::from_utf8_lossy(&read("deploy/host/kontiki.service")?).into_owned();
+    tree.add_private_file(BACKUP_CONFIG_PATH, read("deploy/host/kontiki-backup.env")?);
     // The prefix `+` runs the script as root and without the unit's restrictions.
-    let commands = format!("ExecStartPre=+/{ETCD_CHECK_PATH}\nExecStart=/usr/bin/");
-    tree.add_file(
-        "usr/lib/systemd/system/kontiki.service",
-        unit.replace("ExecStart=/usr/local/bin/", &commands),
-    );
+    let commands = format!("ExecStartPre=+/{ETCD_CHECK_PATH}\nExecStart=");
+    let server_unit = packaged_unit("kontiki.service")?.replace("ExecStart=", &commands);
+    tree.add_file("usr/lib/systemd/system/kontiki.service", server_unit);
+    tree.add_file("usr/lib/systemd/system/kontiki-backup.service", packaged_unit("kontiki-backup.service")?);
     tree.add_executable(ETCD_CHECK_PATH, read("deploy/host/debian/check-etcd-data")?);
     for (page, text) in &program.manual {
         tree.add_file(format!("usr/share/man/man1/{page}.gz"), gzip(text)?);
@@ -77,6 +79,12 @@ fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error
     tree.add_file("usr/share/doc/kontiki/examples/sysctl.conf", read("deploy/host/sysctl.conf")?);
     tree.add_file("usr/share/lintian/overrides/kontiki", read("deploy/host/debian/lintian-overrides")?);
     Ok(tree)
+}
+
+/// Returns the systemd unit `name`, changed to run the program from the directory in which the package installs it.
+fn packaged_unit(name: &str) -> Result<String, Error> {
+    let unit = read(format!("deploy/host/{name}"))?;
+    Ok(String::from_utf8_lossy(&unit).replace("ExecStart=/usr/local/bin/", "ExecStart=/usr/bin/"))
 }
 
 /// Returns an archive in the format of `ar(1)`. Each member has a header of fixed-width fields (name, time,

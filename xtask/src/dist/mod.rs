@@ -25,6 +25,16 @@ use program::{Arch, Program};
 /// The directory for the results, relative to the root of the repository.
 const OUTPUT_DIR: &str = "target/dist";
 
+/// The files in `deploy/host` that the tarball contains.
+const HOST_FILES: [&str; 6] = [
+    "kontiki.service",
+    "kontiki.env",
+    "kontiki-backup.service",
+    "kontiki-backup.env",
+    "seccomp.json",
+    "sysctl.conf",
+];
+
 /// The options of `cargo xtask dist`.
 #[derive(Args)]
 pub(crate) struct Options {
@@ -118,7 +128,7 @@ fn tarball(program: &Program, time: u64) -> Result<NamedFile, Error> {
         tree.add_file(format!("{name}/{file}"), read(file)?);
     }
     tree.add_file(format!("{name}/{}", notices::FILE_NAME), program.notices.clone());
-    for file in ["kontiki.service", "kontiki.env", "seccomp.json", "sysctl.conf"] {
+    for file in HOST_FILES {
         tree.add_file(format!("{name}/{file}"), read(format!("deploy/host/{file}"))?);
     }
     for (page, text) in &program.manual {
