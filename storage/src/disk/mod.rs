@@ -65,8 +65,7 @@ mod zeroes;
 /// The required alignment of offsets, lengths and memory buffers for direct I/O, in bytes.
 pub const BLOCK_SIZE: usize = 4096;
 
-/// Identifies a file in the data directory. `docs/reference/data-directory.md` lists the step that writes each
-/// file, and the step that removes it.
+/// Identifies a file in the data directory. `docs/reference/data-directory.md` says what each file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileName {
     /// A WAL segment with the given segment number. Its extension is not `log`, which cleanup scripts delete, and not
