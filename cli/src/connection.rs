@@ -138,6 +138,7 @@ impl ConnectionArgs {
             } else {
                 self.max_recv_bytes
             },
+            user_agent: Client::DEFAULT_USER_AGENT,
         })
     }
 

@@ -94,9 +94,14 @@ pub struct Client {
     pub keepalive_timeout: Option<Duration>,
     /// The maximum size of one response message, in bytes.
     pub response_bytes_max: usize,
+    /// The name that identifies the gRPC calls in `kontiki top` and on the status page. It must be printable ASCII.
+    pub user_agent: &'static str,
 }
 
 impl Client {
+    /// The user agent of a client that has no more specific name.
+    pub const DEFAULT_USER_AGENT: &str = concat!("kontiki/", env!("CARGO_PKG_VERSION"));
+
     /// Creates a client without TLS or credentials, with a timeout of 5 seconds and a response size limit
     /// of 1 MiB.
     pub fn new(endpoints: Vec<Endpoint>) -> Client {
@@ -110,6 +115,7 @@ impl Client {
             keepalive_time: KEEPALIVE_TIME_MIN,
             keepalive_timeout: None,
             response_bytes_max: 1 << 20,
+            user_agent: Client::DEFAULT_USER_AGENT,
         }
     }
 
@@ -196,8 +202,8 @@ impl Client {
             .await?;
         // This task ends when the `Connection` is dropped. Its errors are also reported through `sender`.
         tokio::spawn(io_task);
-        let grpc = Grpc::with_origin(Channel { sender, activity: activity.clone() }, origin)
-            .max_decoding_message_size(self.response_bytes_max);
+        let channel = Channel { sender, activity: activity.clone(), user_agent: self.user_agent };
+        let grpc = Grpc::with_origin(channel, origin).max_decoding_message_size(self.response_bytes_max);
         let credentials = self.credentials.clone();
         let mut connection =
             Connection { grpc, endpoint: endpoint.clone(), credentials, token: None, timeout, activity };
@@ -352,6 +358,7 @@ impl Connection {
 struct Channel {
     sender: http2::SendRequest<Body>,
     activity: Activity,
+    user_agent: &'static str,
 }
 
 impl GrpcService<Body> for Channel {
@@ -364,9 +371,7 @@ impl GrpcService<Body> for Channel {
     }
 
     fn call(&mut self, mut request: hyper::Request<Body>) -> Self::Future {
-        // The name identifies these calls in `kontiki top`.
-        let name = HeaderValue::from_static(concat!("kontiki/", env!("CARGO_PKG_VERSION")));
-        request.headers_mut().insert(USER_AGENT, name);
+        request.headers_mut().insert(USER_AGENT, HeaderValue::from_static(self.user_agent));
         let (response, activity) = (self.sender.send_request(request), self.activity.clone());
         let observe = move |frame| {
             activity.on_received();

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ::backup::{Level, Recipients, Removal, RunOptions, Target, Time};
 use clap::{Args, Subcommand};
+use client::Client;
 use rustix::fs::Mode;
 use server::telemetry::logging::printable_document;
 
@@ -212,7 +213,8 @@ fn back_up(args: &RunArgs) -> Result<ExitCode, BackupError> {
     let RunArgs { snapshot_interval, retain, listen_metrics, new_cluster_id, .. } = *args;
     let recipients =
         Recipients::load(&args.recipient, &args.recipients_file).map_err(::backup::Error::Key)?;
-    let (client, target) = (args.connection.client()?, Target::create(&args.to)?.with_recipients(recipients));
+    let client = Client { user_agent: "kontiki-backup", ..args.connection.client()? };
+    let target = Target::create(&args.to)?.with_recipients(recipients);
     let may_end_encryption = args.no_encryption;
     let options =
         RunOptions { snapshot_interval, retain, listen_metrics, may_end_encryption, new_cluster_id, on_hang };
