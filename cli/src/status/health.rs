@@ -15,6 +15,10 @@ use crate::output::{counted, printable};
 /// The entries in the `errors` of a status that are reported in other words.
 const KNOWN_ERRORS: [ApiError; 3] = [ApiError::NoLeader, ApiError::Switching, ApiError::Repairing];
 
+const COMPACTION_WARNING: &str = "Warning: The history is not being compacted, and at least half of the quota is \
+                                  used. When it is full, the cluster rejects writes. Set \
+                                  --auto-compaction-retention on every member, for example to 1h.";
+
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Alarm {
@@ -131,7 +135,7 @@ impl Voters {
         } else {
             format!("The cluster can lose {spare}")
         };
-        format!("{verdict}: {working} of {total} can store and apply, and a quorum needs {quorum}.")
+        format!("{verdict}:\n{working} of {total} can store and apply, and a quorum needs {quorum}.")
     }
 }
 
@@ -146,6 +150,10 @@ impl MemberReport {
 
     fn has_leader(&self) -> bool {
         self.status.as_ref().is_ok_and(|status| status.leader != 0)
+    }
+
+    fn is_above_quota(&self) -> bool {
+        self.status.as_ref().is_ok_and(|status| (1..status.db_size).contains(&status.db_size_quota))
     }
 
     /// Returns what the member has said about itself over HTTP.
@@ -331,7 +339,7 @@ impl Survey {
                     if status.leader == 0 {
                         problems.push(format!("Member {name} has no leader."));
                     }
-                    if (1..status.db_size).contains(&status.db_size_quota) && self.alarms().is_empty() {
+                    if report.is_above_quota() && self.alarms().is_empty() {
                         let advice = Alarm { member_id: 0, kind: "NOSPACE".into() }.advice();
                         problems.push(format!("Member {name} is above its quota.{advice}"));
                     }
@@ -357,6 +365,14 @@ impl Survey {
         problems
             .extend(self.mismatches.iter().map(|(endpoint, why)| format!("The endpoint {endpoint} {why}.")));
         problems
+    }
+
+    /// Returns the warning that nobody compacts the cluster, which is still healthy. Once the quota is reached, that
+    /// problem takes its place.
+    pub(super) fn compaction_warning(&self) -> Option<&'static str> {
+        let is_full = self.members.iter().any(MemberReport::is_above_quota)
+            || self.alarms().iter().any(|alarm| alarm.kind == "NOSPACE");
+        (self.needs_compaction && !is_full).then_some(COMPACTION_WARNING)
     }
 
     /// Returns the route of the disaster recovery guide that the problems lead to, if they may need one. A member that has
@@ -446,7 +462,7 @@ mod tests {
             assert_eq!(survey.advice(), Some(Advice::Repair));
             survey.members[0].status.as_mut().unwrap().leader = 0;
             assert_eq!(survey.advice(), Some(Advice::StartOrRestore));
-            assert!(survey.voters().describe().starts_with("No quorum was found: 0 of 3 voters"));
+            assert!(survey.voters().describe().starts_with("No quorum was found:\n0 of 3 voters"));
         }
     }
 
@@ -678,7 +694,7 @@ mod tests {
         }
         assert_eq!(
             healthy().voters().describe(),
-            "The cluster can lose 1 more member: 3 of 3 voters can store and apply, and a quorum needs 2."
+            "The cluster can lose 1 more member:\n3 of 3 voters can store and apply, and a quorum needs 2."
         );
     }
 
@@ -700,6 +716,19 @@ mod tests {
             status.db_size_quota = db_size_quota;
             assert_eq!(first_lines(&survey), vec!["Member m2 is above its quota."; expected]);
         }
+    }
+
+    #[test]
+    fn missing_compaction_is_a_warning_until_the_alarm_replaces_it() {
+        let (mut survey, mut page) = (healthy(), StatusReport::default());
+        assert_eq!(survey.compaction_warning(), None);
+        page.store.needs_compaction = true;
+        survey.add_page(0, page);
+        survey.add_page(1, serde_json::from_str(r#"{"kontiki_version": "0.1.0", "store": {}}"#).unwrap());
+        assert!(survey.compaction_warning().unwrap().contains("--auto-compaction-retention"));
+        assert!(survey.problems().is_empty());
+        survey.members[2].status.as_mut().unwrap().errors = vec!["memberID:2 alarm:NOSPACE".into()];
+        assert_eq!(survey.compaction_warning(), None);
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! `kontiki status`: shows the state of each member, and whether the cluster is healthy.
 //!
 //! `survey` asks the members, `health` interprets their responses and chooses the `advice`, and this module prints the
-//! result. With `--web`, `web` serves the status pages that `upstream` fetches from the members.
+//! result, which `layout` fits into 80 columns. With `--web`, `web` serves the status pages that `upstream` fetches
+//! from the members.
 
 mod advice;
 mod health;
+mod layout;
 mod survey;
 mod upstream;
 mod web;
@@ -23,10 +25,11 @@ use service::http::status::{HealthSummary, SnapshotReport};
 use crate::cluster::{CommandError, RequestError, own_health};
 use crate::connection::ConnectionArgs;
 use crate::json;
-use crate::output::{Format, OutputArgs, note, print_line, printable, size, table};
+use crate::output::{Format, OutputArgs, note, print_line, printable, size};
 
 use advice::Advice;
 use health::Impairment;
+use layout::{Row, member_table, wrap};
 use survey::survey_summaries;
 pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 
@@ -75,7 +78,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     });
     let (survey, mut problems) = match surveyed {
         Err(error) if suggests_lost_quorum(&error) => {
-            note(format_args!("error: {error}\n{}", Advice::StartOrRestore));
+            note(wrap(&format!("error: {error}\n{}", Advice::StartOrRestore)));
             return Ok(ExitCode::FAILURE);
         }
         result => result?,
@@ -84,9 +87,9 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     let printed = match args.output.format {
         Format::Json => print_line(to_json(&survey, problems.is_empty())),
         Format::Table if problems.is_empty() => {
-            print_line(format_args!("{}\n\nThe cluster is healthy.", to_table(&survey)))
+            print_line(format_args!("{}\n\nThe cluster is healthy.", to_text(&survey)))
         }
-        Format::Table => print_line(format_args!("{}\n", to_table(&survey))),
+        Format::Table => print_line(format_args!("{}\n", to_text(&survey))),
     };
     // The exit status reports the health even if the reader of the output has gone.
     printed.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })?;
@@ -95,7 +98,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     }
     note("The cluster is unhealthy:");
     for problem in problems {
-        note(format_args!("- {}", problem.replace('\n', "\n  ")));
+        note(wrap(&format!("- {}", problem.replace('\n', "\n  "))));
     }
     survey.advice().into_iter().for_each(note);
     Ok(ExitCode::FAILURE)
@@ -178,56 +181,56 @@ fn alarms_of(survey: &Survey, report: &MemberReport) -> Vec<String> {
         .collect()
 }
 
-fn to_table(survey: &Survey) -> String {
-    let row = |report: &MemberReport| {
-        let status = report.status.as_ref().ok();
-        let version = status.map(|status| match &report.kontiki_version {
-            Some(kontiki) => format!("{} (Kontiki {kontiki})", status.version),
-            None => status.version.clone(),
-        });
-        // The quota is negative if it is disabled, and etcd 3.5 does not report it.
-        let quota = status.filter(|status| status.db_size_quota > 0).map(|status| {
-            let percent = 100.0 * status.db_size as f64 / status.db_size_quota as f64;
-            format!("{percent:.0}% of {}", size(status.db_size_quota as u64))
-        });
-        let cells = [
-            Some(report.name()),
-            report.endpoint.as_ref().map(ToString::to_string),
-            Some(report.role().to_owned()),
-            version,
-            survey.lag(report).map(|lag| lag.to_string()),
-            status.map(|status| size(status.db_size as u64)),
-            quota,
-            Some(alarms_of(survey, report).join(",")).filter(|alarms| !alarms.is_empty()),
-        ];
-        cells.map(|cell| cell.map_or("-".to_owned(), |text| printable(text.as_bytes()))).to_vec()
-    };
-    let header = ["NAME", "ENDPOINT", "ROLE", "VERSION", "LAG", "SIZE", "QUOTA", "ALARMS"];
+/// Returns the table of the members, and the paragraphs that follow it.
+fn to_text(survey: &Survey) -> String {
+    let rows: Vec<_> = survey.members.iter().map(|report| to_row(survey, report)).collect();
     let snapshots = survey.members.iter().filter_map(|report| {
-        Some(format!("\n\n{}", describe_snapshot(&report.name(), survey.snapshots.get(&report.member.id)?)))
+        Some(describe_snapshot(&report.name(), survey.snapshots.get(&report.member.id)?))
     });
-    let verdict = if survey.is_split() {
+    let mut paragraphs: Vec<String> = snapshots.collect();
+    paragraphs.extend(describe_certificates(survey));
+    paragraphs.extend(survey.compaction_warning().map(String::from));
+    paragraphs.push(if survey.is_split() {
         "The members do not form one cluster.".into()
     } else if survey.lacks_member_list {
         "No member lists the cluster, so the table has only those in --endpoints.".into()
     } else {
         survey.voters().describe()
-    };
-    table(&header, &[4, 5, 6], survey.members.iter().map(row))
-        + &snapshots.collect::<String>()
-        + &describe_certificates(survey)
-        + "\n\n"
-        + &verdict
+    });
+    format!("{}\n\n{}", member_table(&rows), wrap(&paragraphs.join("\n\n")))
+}
+
+fn to_row(survey: &Survey, report: &MemberReport) -> Row {
+    let status = report.status.as_ref().ok();
+    let version = status.map(|status| match &report.kontiki_version {
+        Some(kontiki) => format!("Kontiki {kontiki}"),
+        None => status.version.clone(),
+    });
+    // The quota is negative if it is disabled, and etcd 3.5 does not report it.
+    let quota = status
+        .filter(|status| status.db_size_quota > 0)
+        .map(|status| format!("{:.0}%", 100.0 * status.db_size as f64 / status.db_size_quota as f64));
+    let cells = [
+        Some(report.name()),
+        Some(report.role().to_owned()),
+        version,
+        survey.lag(report).map(|lag| lag.to_string()),
+        status.map(|status| size(status.db_size as u64)),
+        quota,
+        report.endpoint.as_ref().map(ToString::to_string),
+    ];
+    cells.map(|cell| cell.map_or("-".to_owned(), |text| printable(text.as_bytes())))
 }
 
 /// Returns a paragraph with the certificates that need to be replaced, or else with the one that expires first.
-fn describe_certificates(survey: &Survey) -> String {
+fn describe_certificates(survey: &Survey) -> Option<String> {
+    let first = survey.certificates.first()?;
     let due = survey.certificates.iter().filter(|certificate| certificate.state != ExpiryState::Valid);
     let due: String = due.map(|certificate| format!("\n- {}", certificate.description)).collect();
-    match survey.certificates.first() {
-        None => String::new(),
-        Some(first) if due.is_empty() => format!("\n\n{} No certificate expires earlier.", first.description),
-        Some(_) => format!("\n\nReplace these certificates:{due}"),
+    if due.is_empty() {
+        Some(format!("{}\nNo certificate expires earlier.", first.description))
+    } else {
+        Some(format!("Replace these certificates:{due}"))
     }
 }
 

@@ -45,6 +45,8 @@ pub(crate) struct Survey {
     pub(crate) fall: Option<RevisionFall>,
     /// Whether no member has listed the cluster, so that `members` has only those at the given endpoints.
     pub(crate) lacks_member_list: bool,
+    /// Whether a member has reported that its store is growing towards the quota because nobody compacts it.
+    pub(crate) needs_compaction: bool,
 }
 
 /// Evidence that the revision of a cluster has fallen.
@@ -116,6 +118,7 @@ impl Survey {
         if let Some(from) = page.store.fallen_from_revision {
             self.fall.get_or_insert(RevisionFall { from, to: page.store.revision, witness: None });
         }
+        self.needs_compaction |= page.store.needs_compaction;
         let report = &mut self.members[index];
         report.tls_reload_errors = page.tls_reload_errors;
         let (name, now) = (report.name(), page.time_unix_ms / 1000);

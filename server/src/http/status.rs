@@ -3,6 +3,7 @@
 //! A report is assembled on demand from one `ReplicaStatus` and from the metrics registry, so it adds nothing
 //! to the cost of other requests.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -35,6 +36,7 @@ pub(crate) struct StatusSource {
     backups: Mutex<BackupReports>,
     certificates: Mutex<Vec<CertificateExpiry>>,
     tls_reload_errors: Mutex<Vec<String>>,
+    needs_compaction: AtomicBool,
 }
 
 impl StatusSource {
@@ -50,6 +52,7 @@ impl StatusSource {
             backups: Mutex::default(),
             certificates: Mutex::default(),
             tls_reload_errors: Mutex::default(),
+            needs_compaction: AtomicBool::new(false),
         }
     }
 
@@ -72,6 +75,11 @@ impl StatusSource {
     /// Replaces the reasons why the TLS files cannot be reloaded.
     pub(crate) fn set_tls_reload_errors(&self, errors: Vec<String>) {
         *self.tls_reload_errors.lock().unwrap_or_else(PoisonError::into_inner) = errors;
+    }
+
+    /// Records whether the member warns that nobody compacts its history.
+    pub(crate) fn set_needs_compaction(&self, needs_compaction: bool) {
+        self.needs_compaction.store(needs_compaction, Ordering::Relaxed);
     }
 
     /// Builds the report from a `status` that has just been captured.
@@ -127,6 +135,7 @@ impl StatusSource {
                 size_bytes: status.db_size_bytes,
                 in_use_bytes: status.db_size_in_use_bytes,
                 quota_bytes: status.quota_bytes,
+                needs_compaction: self.needs_compaction.load(Ordering::Relaxed),
             },
             reads: summary.reads,
             writes: summary.writes,

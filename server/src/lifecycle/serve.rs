@@ -138,7 +138,7 @@ pub(super) async fn serve(
     };
     let replica = ReplicaThread::start(deps);
     let context = Rc::clone(replica.context());
-    runtime.spawn_local(maintenance::run(context, config.auto_compaction));
+    runtime.spawn_local(maintenance::run(context, config.auto_compaction, Arc::clone(&settings.http.status)));
     runtime.spawn_local(reopener.run(Rc::clone(&replica)));
     runtime.spawn_local(free_space::report(Rc::clone(replica.context()), Arc::clone(&dir)));
     runtime.spawn_local(readiness::watch_for_leader(Rc::clone(replica.context()), config.election_timeout));

@@ -1,20 +1,27 @@
-//! The task that runs automatic compactions, and logs when any compaction has finished.
+//! The task that runs automatic compactions or warns about their absence, and logs when any compaction has finished.
 //!
 //! A compaction takes effect as soon as it is applied, but its space is reclaimed gradually in the
 //! background. It counts as finished when that is complete.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use engine::replica::Replica;
 use engine::types::Revision;
 
 use super::auto_compaction::{Compactor, CompactorInput};
+use super::compaction_warning::CompactionWarning;
 use crate::config::AutoCompaction;
 use crate::context::ThreadContext;
+use crate::http::StatusSource;
 
 /// Checks on every timer tick whether a compaction is due or has finished. Never returns.
-pub(crate) async fn run(context: Rc<ThreadContext<Replica>>, config: AutoCompaction) {
+pub(crate) async fn run(
+    context: Rc<ThreadContext<Replica>>,
+    config: AutoCompaction,
+    status: Arc<StatusSource>,
+) {
     let input = || {
         let replica = &context.state.borrow().store;
         CompactorInput {
@@ -25,6 +32,7 @@ pub(crate) async fn run(context: Rc<ThreadContext<Replica>>, config: AutoCompact
     let mut compactor = Compactor::new(config, Instant::now(), input().revision);
     let last_finished = context.state.borrow().store.store().published_state().compacted;
     let mut progress = CompactionProgress { last_finished, in_progress: None };
+    let mut warning = CompactionWarning::new(status);
     loop {
         context.next_tick().await;
         if let Some(revision) = compactor.poll(Instant::now(), input(), &context.log) {
@@ -37,6 +45,9 @@ pub(crate) async fn run(context: Rc<ThreadContext<Replica>>, config: AutoCompact
             compactor.on_done(Instant::now(), outcome, &context.log);
         }
         progress.report_if_finished(&context);
+        if config == AutoCompaction::Off {
+            warning.check(Instant::now(), &context);
+        }
     }
 }
 

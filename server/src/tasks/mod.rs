@@ -1,5 +1,6 @@
 //! Components that run on the replica thread beside its event loop.
 //!
+//! - `compaction_warning` warns that nobody compacts the history.
 //! - `free_space` reports the free disk space to the replica.
 //! - `maintenance` runs the automatic compactions that `auto_compaction` schedules.
 //! - `monitor` derives log messages and the status value from the replica's state.
@@ -8,6 +9,7 @@
 //! - `service_jobs` runs password hashing and the Lock and Election calls for the dispatcher.
 
 mod auto_compaction;
+mod compaction_warning;
 pub(crate) mod free_space;
 pub(crate) mod maintenance;
 mod monitor;

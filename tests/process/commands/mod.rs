@@ -34,6 +34,7 @@ macro_rules! test_against_each_server {
 }
 
 mod bench;
+mod compaction;
 mod keys;
 mod lost_data;
 mod members;
@@ -133,6 +134,12 @@ impl Shell<'_> {
     }
 }
 
+/// Returns whether `output` contains `phrase`, which may have been wrapped at a space.
+pub(crate) fn has_phrase(output: &str, phrase: &str) -> bool {
+    let unwrapped = output.lines().map(str::trim_start).collect::<Vec<_>>().join(" ");
+    output.contains(phrase) || unwrapped.contains(phrase)
+}
+
 /// The output and the exit status of a command. The methods that take `self` are assertions.
 #[derive(Debug)]
 struct Outcome {
@@ -155,12 +162,12 @@ impl Outcome {
 
     /// Returns whether the exit status is 1, and `text` is on standard error.
     fn has_failed_with(&self, text: &str) -> bool {
-        self.status == Some(1) && self.stderr.contains(text)
+        self.status == Some(1) && has_phrase(&self.stderr, text)
     }
 
     /// Returns whether `text` is on standard output or standard error.
     fn contains(&self, text: &str) -> bool {
-        self.stdout.contains(text) || self.stderr.contains(text)
+        has_phrase(&self.stdout, text) || has_phrase(&self.stderr, text)
     }
 
     #[track_caller]

@@ -135,7 +135,7 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
     sign_in(&mut browser, "root", SECRET, "Sign out")?;
 
     cluster.kill(leader)?;
-    browser.wait_for(&["No leader.", "1 of 3 voting members"])?;
+    browser.wait_for(&["No leader.", "1 of 3 voting members", "Start the members that are stopped"])?;
     shoot(&mut browser, "no-quorum", DESKTOP_WIDTH, "dark")?;
     cluster.kill(follower)?;
     browser.wait_for(&[&format!("{} is not answering.", names[follower])])?;
@@ -231,7 +231,7 @@ fn send_requests(address: SocketAddr, client: (&str, &str, u32, u32), is_done: &
 
 /// Acts like a backup process: it watches the keys, and reports its progress every second.
 fn watch_and_report(address: SocketAddr, is_done: &AtomicBool) -> Result<()> {
-    let mut watch = Watch::open_with(address, &Watch::request().with("user-agent", "backup"))?;
+    let mut watch = Watch::open_with(address, &Watch::request().with("user-agent", "kontiki-backup"))?;
     for (_, prefix, ..) in CLIENTS {
         watch.create(watch_range(prefix, format!("{prefix}~")))?;
     }

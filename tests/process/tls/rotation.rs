@@ -14,6 +14,7 @@ use kontiki_tests::harness::tls_server::TlsServer;
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use rustls::ClientConfig;
 
+use crate::commands::has_phrase;
 use crate::subject;
 
 tls_test!(certificates_are_replaced_without_a_restart: default);
@@ -88,7 +89,7 @@ fn expired_certificate_is_reported_until_it_is_replaced(binary: &Binary) -> Resu
         assert_eq!(check.status.code(), Some(is_expired.into()), "{check:?}");
         for output in [status, check] {
             let expected = format!("{file} (CN=s) {phrase}");
-            assert!(String::from_utf8_lossy(&output.stdout).contains(&expected), "{output:?}");
+            assert!(has_phrase(&String::from_utf8_lossy(&output.stdout), &expected), "{output:?}");
         }
     }
     assert!(fixture.server.wait_for_line("a certificate has expired", HANG_TIMEOUT));

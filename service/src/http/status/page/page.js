@@ -1,7 +1,7 @@
 // Polls the member for its report, and handles the login. All URLs are relative, so that a proxy may add a prefix.
 
 import { CHART_SPAN_MS_MAX, findings, lossFinding, showReport } from './report.js';
-import { duration, element, printable, update } from './view.js';
+import { duration, element, printable, update, words } from './view.js';
 
 const POLL_INTERVAL_MS = 1000;
 /** The time after which a request for the report counts as failed. */
@@ -21,7 +21,7 @@ function showBanner(lines) {
   const [style, headline] = lines[0] ?? ['good'];
   Object.assign($('#banner'), { hidden: lines.length === 0, className: `banner ${style}` });
   update($('#banner'), ...lines.map(([style, headline, detail]) =>
-    element('p', `dot ${style}`, element('b', '', headline), ' ', element('span', '', detail))));
+    element('p', `dot ${style}`, element('b', '', ...words(headline)), ' ', element('span', 'detail', ...words(detail)))));
   const name = history.at(-1)?.name ?? 'Kontiki';
   document.title = style === 'good' ? `${name} status` : `⚠ ${name}: ${headline}`;
 }

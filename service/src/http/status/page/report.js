@@ -1,6 +1,6 @@
 // Shows a member's reports (`StatusReport` in report.rs). Rates are the differences between two reports.
 
-import { bytes, count, drawChart, duration, element, latency, number, phrases, update } from './view.js';
+import { bytes, count, drawChart, duration, element, latency, number, phrases, update, words } from './view.js';
 
 /** The charts cover at most this much time, and at least CHART_SPAN_MS_MIN. */
 export const CHART_SPAN_MS_MAX = 300_000;
@@ -20,6 +20,9 @@ const ALARM_ADVICE = {
 };
 
 const RECOVER = 'Run "kontiki recover --help", and follow "Restore the cluster" in the disaster recovery guide.';
+
+const NO_LEADER_ADVICE = 'Start the members that are stopped, and check the network between them. If no leader is '
+  + 'elected, run "kontiki status" with all members in --endpoints.';
 
 const $ = selector => document.querySelector(selector);
 
@@ -81,7 +84,9 @@ export function findings(report) {
   const reached = voters.filter(member => member.is_connected).length;
   const reach = `${name} is connected to ${reached} of ${count(voters.length, 'voting member')}, counting itself.`;
   const found = dataFindings(report);
-  if (!raft.leader_id) found.push(['critical', 'No leader.', `Writes and linearizable reads fail. ${reach}`]);
+  if (!raft.leader_id) {
+    found.push(['critical', 'No leader.', `Writes and linearizable reads fail. ${reach} ${NO_LEADER_ADVICE}`]);
+  }
   for (const { kind, member_id } of report.alarms) {
     found.push(['critical', `${kind} alarm on ${nameOf(report, member_id)}.`, ALARM_ADVICE[kind] ?? '']);
   }
@@ -112,9 +117,12 @@ export function findings(report) {
       found.push(['warning', `${nameOf(report, id)} is behind.`, `It lacks ${number(lag_entries)} committed entries.`]);
     }
   }
-  if (quotaRatio(report) >= QUOTA_WARNING_RATIO) {
-    const percent = Math.floor(100 * quotaRatio(report));
-    found.push(['warning', `${percent}% of the quota is used.`, 'Compact the history, delete keys or raise the quota.']);
+  const quotaUsed = `${Math.floor(100 * quotaRatio(report))}% of the quota is used`;
+  if (report.store.needs_compaction) {
+    const advice = 'Set --auto-compaction-retention on every member, for example to 1h.';
+    found.push(['warning', `The history is not being compacted, and ${quotaUsed}.`, advice]);
+  } else if (quotaRatio(report) >= QUOTA_WARNING_RATIO) {
+    found.push(['warning', `${quotaUsed}.`, 'Compact the history, delete keys or raise the quota.']);
   }
   if (report.backup && backupAgeMs(report) >= BACKUP_WARNING_MS) {
     found.push(['warning', `The backup is ${duration(backupAgeMs(report))} old.`, 'Check the backup process.']);
@@ -128,7 +136,7 @@ export function showReport(history) {
   const report = history.at(-1);
   const self = report.members.find(member => member.id === report.member_id);
   const role = self ? roleOf(report, self) : 'Not a member';
-  update($('#name'), report.name);
+  update($('#name'), ...words(report.name));
   update($('#role'), role);
   Object.assign($('#role'), { hidden: false, className: `pill ${role === 'Leader' ? 'first' : 'muted'}` });
   update($('#about'), phrases(
@@ -144,7 +152,7 @@ export function showReport(history) {
 function showTile(id, figure, notes, style = '') {
   Object.assign($(`#${id} .figure`), { className: `figure ${style}` });
   update($(`#${id} .figure`), figure);
-  update($(`#${id} .note`), notes.filter(Boolean).join('\n'));
+  update($(`#${id} .note`), ...words(notes.filter(Boolean).join('\n')));
 }
 
 function showTiles(report, previous) {
@@ -154,7 +162,7 @@ function showTiles(report, previous) {
   showTile('keys', number(store.keys), [`Revision ${number(store.revision)}`, compacted]);
 
   const ratio = quotaRatio(report);
-  const spaceStyle = ratio >= 1 ? 'critical' : ratio >= QUOTA_WARNING_RATIO ? 'warning' : '';
+  const spaceStyle = ratio >= 1 ? 'critical' : ratio >= QUOTA_WARNING_RATIO || store.needs_compaction ? 'warning' : '';
   const quota = store.quota_bytes ? `${Math.floor(100 * ratio) || '<1'}% of the ${bytes(store.quota_bytes)} quota` : 'No quota';
   showTile('space', bytes(store.size_bytes), [quota], spaceStyle);
   Object.assign($('#space .bar'), { hidden: !store.quota_bytes, className: `bar ${spaceStyle || 'first'}` });
@@ -216,12 +224,12 @@ function showMembers(report) {
       : !member.is_connected ? ['critical', 'Unreachable']
       : member.is_inactive ? ['warning', 'Inactive'] : ['good', 'Connected'];
     return element('tr', '',
-      element('td', '', ...isSelf ? [name, element('span', 'note', 'this member')] : [pageLink(member, name)]),
+      element('td', '', ...isSelf ? [name, ' ', element('span', 'note', 'this member')] : [pageLink(member, name)]),
       element('td', '', role === 'Leader' ? element('b', 'first', role) : role),
       element('td', '', element('span', `dot ${style}`, state)),
       element('td', 'number', lagOf(member)),
       element('td', 'wide code muted', member.id),
-      element('td', 'wide code muted', member.client_urls.join(' ')));
+      element('td', 'wide code muted', ...words(member.client_urls.join(' '))));
   };
   const members = [...report.members].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
   update($('#members tbody'), ...members.map(row));
@@ -299,12 +307,15 @@ function showUsage(history) {
     update($(`#${id} tbody`), ...entries.length ? busiest(entries).map(row) : [empty]);
     update($(`#${id} .heading .note`), `Estimated over ${duration(1000 * usage.window_seconds)}`);
   };
-  const prefixLabel = ({ prefix }) => [element('span', prefix ? 'code' : 'muted', prefix || 'Keys without a slash')];
+  const prefixLabel = ({ prefix }) => [
+    element('span', prefix ? 'code' : 'muted', ...words(prefix || 'Keys without a slash')),
+  ];
   show('prefixes', usage.prefixes, prefixLabel,
     usage.hides_prefixes ? 'This member is configured to hide prefixes.' : 'No requests');
   show('clients', usage.clients, ({ address, user, user_agent }) => [
-    element('span', 'code', address ?? 'Unix socket'),
-    element('span', 'note', [user, user_agent].filter(Boolean).join(' · ')),
+    element('span', 'code', ...words(address ?? 'Unix socket')),
+    ' ',
+    element('span', 'note', ...words([user, user_agent].filter(Boolean).join(' · '))),
   ], 'No requests', [client => rateCell(slowedRate(client))]);
 }
 

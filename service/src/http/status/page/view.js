@@ -50,6 +50,15 @@ export function phrases(...parts) {
   return parts.filter(Boolean).map(part => part.replaceAll(' ', '\u00a0')).join('\u00a0· ');
 }
 
+/**
+ * Returns `text` as children of an element. A line can break only at a space or after a slash, and not at the hyphens of
+ * a name, unless the name alone is longer than the line.
+ */
+export function words(text) {
+  const pieces = text.split(/(\s)|(?<=\/)(?!\/)/).filter(Boolean);
+  return pieces.map(piece => /\s/.test(piece) ? piece : element('span', 'word', piece));
+}
+
 /** Formats a span of milliseconds in its largest sensible unit. */
 export function duration(ms) {
   const seconds = Math.max(0, Math.round(ms / 1000));
