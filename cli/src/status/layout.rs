@@ -55,14 +55,16 @@ fn wrap_line(line: &str) -> String {
     lines.join("\n")
 }
 
-/// Splits `text` at the spaces that are not between backticks.
+/// Splits `text` at the spaces that are not between backticks, or in parentheses as in `(os error 111)`.
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    let mut is_in_command = false;
+    let mut closer: Option<char> = None;
     text.split(move |character: char| {
-        if character == '`' {
-            is_in_command = !is_in_command;
-        }
-        character == ' ' && !is_in_command
+        closer = match (closer, character) {
+            (None, '`') => Some('`'),
+            (None, '(') => Some(')'),
+            _ => closer.filter(|closer| *closer != character),
+        };
+        character == ' ' && closer.is_none()
     })
 }
 
@@ -113,8 +115,9 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_urls_are_not_broken() {
+    fn commands_parentheses_and_urls_are_not_broken() {
         let long = "a".repeat(70);
+        assert_eq!(wrap(&format!("{long} (os error 111) b")), format!("{long}\n(os error 111) b"));
         assert_eq!(
             wrap(&format!("{long} `etcdctl alarm disarm`.")),
             format!("{long}\n`etcdctl alarm disarm`.")
