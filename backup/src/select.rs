@@ -1,4 +1,17 @@
 //! Chooses the chain and the snapshot from which a restore starts.
+//!
+//! [`candidates`] decides from the listing of the target, in four steps:
+//!
+//! 1. [`allowed_chains`] applies the operator's choice of a chain.
+//! 2. [`Candidate::of`] keeps each chain that may contain the restore point, and orders its usable snapshots.
+//! 3. [`choose_candidate`] picks one of these chains.
+//! 4. [`check_timeline`] refuses that chain if the operator may have meant an earlier [`timeline`].
+//!
+//! # Invariants
+//!
+//! - The chains are in ascending order of their numbers, and every step keeps that order.
+//! - A [`Candidate`] has at least one snapshot, and none of its snapshots is later than the restore point.
+//! - If the operator has named a chain, no other chain is returned, and the choice is never ambiguous.
 
 use crate::catalog::{Chain, SnapshotName};
 use crate::error::Error;
@@ -35,6 +48,31 @@ impl RestorePoint {
     }
 }
 
+/// A chain that may contain the restore point.
+struct Candidate<'a> {
+    chain: &'a Chain,
+    /// The snapshots from which a restore can start, best first. There is at least one.
+    snapshots: Vec<SnapshotName>,
+}
+
+impl<'a> Candidate<'a> {
+    /// Returns `None` if `chain` has no snapshot up to `point`, or is known to end before the requested revision.
+    fn of(chain: &'a Chain, point: RestorePoint) -> Option<Candidate<'a>> {
+        let snapshots = usable_snapshots(chain, point);
+        let best = snapshots.first()?;
+        if let RestorePoint::Revision(revision) = point
+            && ends_before(chain, best, revision)
+        {
+            return None;
+        }
+        Some(Candidate { chain, snapshots })
+    }
+
+    fn best_snapshot(&self) -> &SnapshotName {
+        self.snapshots.first().expect("a candidate has a snapshot")
+    }
+}
+
 /// Returns the chain that contains `point`, and the snapshots of it from which a restore can start, best first.
 ///
 /// `only` restricts the choice to one chain. Without it, a point that follows an abandoned timeline is ambiguous,
@@ -44,53 +82,108 @@ pub(crate) fn candidates(
     point: RestorePoint,
     only: Option<u32>,
 ) -> Result<(&Chain, Vec<SnapshotName>), Error> {
-    let is_allowed = |chain: &&Chain| only.is_none_or(|number| chain.number == number);
-    if let Some(number) = only.filter(|_| !chains.iter().any(|chain| is_allowed(&chain))) {
-        return Err(Error::NoSuchChain(number));
-    }
-    let times =
-        chains.iter().filter(is_allowed).flat_map(|chain| &chain.snapshots).map(|snapshot| snapshot.time);
-    let earliest = times.min().ok_or(Error::NoSnapshot)?;
-    let mut found = Vec::new();
-    for chain in chains.iter().filter(is_allowed) {
-        let mut snapshots = chain.snapshots.clone();
-        snapshots.retain(|snapshot| point.includes_snapshot(snapshot));
-        if matches!(point, RestorePoint::Time(_)) {
-            // A snapshot that was taken while the clock was far behind seems to be before every time.
-            snapshots.sort_by_key(|snapshot| snapshot.time);
-        }
-        snapshots.reverse();
-        let Some(best) = snapshots.first() else { continue };
-        let end = chain.end.filter(|end| end.is_last).map(|end| end.revision.max(best.revision));
-        if !matches!((point, end), (RestorePoint::Revision(revision), Some(end)) if end < revision) {
-            found.push((chain, snapshots));
-        }
-    }
-    let (chain, snapshots) = match point {
-        RestorePoint::Latest => found.pop().ok_or(Error::NoSnapshot)?,
-        RestorePoint::Time(requested) => {
-            let closest = found.into_iter().max_by_key(|(_, snapshots)| snapshots[0].time);
-            closest.ok_or(Error::TimeNotCovered { requested, earliest })?
-        }
-        RestorePoint::Revision(revision) if found.len() > 1 => {
-            let chains = found.iter().map(|(chain, _)| chain.number).collect();
-            return Err(Error::AmbiguousRevision { revision, chains });
-        }
-        RestorePoint::Revision(revision) => found.pop().ok_or(Error::RevisionNotCovered(revision))?,
-    };
-    let mut earlier = timeline::last_backups(chains).take_while(|other| other.number < chain.number);
-    let may_be_meant = |other: &Chain| {
-        timeline::of(other) != timeline::of(chain)
-            && !matches!(point, RestorePoint::Revision(revision) if revision > other.highest_revision())
-    };
-    if only.is_none() && earlier.any(may_be_meant) {
-        let mut choices: Vec<&Chain> = timeline::last_backups(chains).chain([chain]).collect();
-        choices.sort_by_key(|chain| chain.number);
-        choices.dedup_by_key(|chain| chain.number);
-        let describe = |chain: &Chain| format!("--chain {}: {}", chain.number, chain.describe());
-        return Err(Error::AmbiguousTimeline(choices.into_iter().map(describe).collect()));
+    let allowed = allowed_chains(chains, only)?;
+    let earliest = earliest_snapshot_time(&allowed).ok_or(Error::NoSnapshot)?;
+    let found = allowed.into_iter().filter_map(|chain| Candidate::of(chain, point)).collect();
+    let Candidate { chain, snapshots } = choose_candidate(found, point, earliest)?;
+    match only {
+        Some(number) => assert_eq!(chain.number, number, "a chain other than the requested one was chosen"),
+        None => check_timeline(chains, chain, point)?,
     }
     Ok((chain, snapshots))
+}
+
+/// Returns the chain with the number `only`, which must exist, or all chains if that is `None`.
+fn allowed_chains(chains: &[Chain], only: Option<u32>) -> Result<Vec<&Chain>, Error> {
+    let Some(number) = only else { return Ok(chains.iter().collect()) };
+    let allowed: Vec<&Chain> = chains.iter().filter(|chain| chain.number == number).collect();
+    if allowed.is_empty() {
+        return Err(Error::NoSuchChain(number));
+    }
+    Ok(allowed)
+}
+
+/// Returns the time of the earliest snapshot in `chains`, or `None` if they have no snapshot.
+fn earliest_snapshot_time(chains: &[&Chain]) -> Option<Time> {
+    chains.iter().flat_map(|chain| &chain.snapshots).map(|snapshot| snapshot.time).min()
+}
+
+/// Returns the snapshots of `chain` that are not later than `point`, starting with the one that is closest to it.
+fn usable_snapshots(chain: &Chain, point: RestorePoint) -> Vec<SnapshotName> {
+    let mut snapshots = chain.snapshots.clone();
+    snapshots.retain(|snapshot| point.includes_snapshot(snapshot));
+    if matches!(point, RestorePoint::Time(_)) {
+        // A snapshot that was taken while the clock was far behind seems to be before every time.
+        snapshots.sort_by_key(|snapshot| snapshot.time);
+    }
+    snapshots.reverse();
+    snapshots
+}
+
+/// Returns whether it is certain that neither the segments of `chain` nor its snapshot `best` reach `revision`.
+///
+/// If the last segment is unreadable, the end of the chain is unknown, and the chain may contain any revision.
+fn ends_before(chain: &Chain, best: &SnapshotName, revision: i64) -> bool {
+    let Some(end) = chain.end else { return false };
+    end.is_last && end.revision < revision && best.revision < revision
+}
+
+/// Picks the chain for `point` from `found`, which is ordered from the oldest chain to the newest.
+///
+/// `earliest` is the time of the earliest snapshot, which the error for an earlier time reports.
+fn choose_candidate(
+    mut found: Vec<Candidate<'_>>,
+    point: RestorePoint,
+    earliest: Time,
+) -> Result<Candidate<'_>, Error> {
+    match point {
+        RestorePoint::Latest => found.pop().ok_or(Error::NoSnapshot),
+        RestorePoint::Time(requested) => {
+            // The chain with the last snapshot before that time was the current one. A tie goes to the newer chain.
+            let closest = found.into_iter().max_by_key(|candidate| candidate.best_snapshot().time);
+            closest.ok_or(Error::TimeNotCovered { requested, earliest })
+        }
+        RestorePoint::Revision(revision) => {
+            // A restored cluster can use a revision again, for other contents.
+            if found.len() > 1 {
+                let chains = found.iter().map(|candidate| candidate.chain.number).collect();
+                return Err(Error::AmbiguousRevision { revision, chains });
+            }
+            found.pop().ok_or(Error::RevisionNotCovered(revision))
+        }
+    }
+}
+
+/// Fails if the operator may have meant a timeline that precedes the one of `chosen`.
+fn check_timeline(chains: &[Chain], chosen: &Chain, point: RestorePoint) -> Result<(), Error> {
+    for other in timeline::last_backups(chains) {
+        if other.number >= chosen.number {
+            break;
+        }
+        if timeline::of(other) != timeline::of(chosen) && may_be_meant(other, point) {
+            return Err(Error::AmbiguousTimeline(describe_choices(chains, chosen)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `point` may refer to the abandoned timeline whose last backup is `abandoned`.
+///
+/// Only a revision that the timeline has never reached rules it out.
+fn may_be_meant(abandoned: &Chain, point: RestorePoint) -> bool {
+    match point {
+        RestorePoint::Latest | RestorePoint::Time(_) => true,
+        RestorePoint::Revision(revision) => revision <= abandoned.highest_revision(),
+    }
+}
+
+/// Returns one line for `chosen` and for the last backup of each timeline, in the order of their numbers.
+fn describe_choices(chains: &[Chain], chosen: &Chain) -> Vec<String> {
+    let mut choices: Vec<&Chain> = timeline::last_backups(chains).collect();
+    choices.push(chosen);
+    choices.sort_by_key(|chain| chain.number);
+    choices.dedup_by_key(|chain| chain.number);
+    choices.into_iter().map(|chain| format!("--chain {}: {}", chain.number, chain.describe())).collect()
 }
 
 #[cfg(test)]
@@ -162,5 +255,20 @@ mod tests {
         }
         assert!(matches!(at(70, Some(4)), Err(Error::NoSnapshot)));
         assert!(matches!(at(70, Some(5)), Err(Error::NoSuchChain(5))));
+    }
+
+    #[test]
+    fn chain_ends_before_a_revision_only_if_its_last_segment_and_its_snapshot_do() {
+        let mut known = ending(chain(1, &[(5, 100), (40, 200)], &[]), 1, 30);
+        let early = known.snapshots[0];
+        let late = known.snapshots[1];
+        assert!(!ends_before(&known, &early, 30));
+        assert!(ends_before(&known, &early, 31));
+        assert!(!ends_before(&known, &late, 40));
+        assert!(ends_before(&known, &late, 41));
+        known.end.as_mut().unwrap().is_last = false;
+        assert!(!ends_before(&known, &late, 41));
+        known.end = None;
+        assert!(!ends_before(&known, &late, 41));
     }
 }

@@ -2,6 +2,25 @@
 //!
 //! Every record has its own checksum, sequence number and revision, so neither the header nor the record
 //! table of its chunk is needed.
+//!
+//! The history is read in three steps:
+//!
+//! 1. The *extents* are chosen, which are the parts of the files that hold records. They are the chunks that the
+//!    checkpoint lists ([`listed_chunks`]) or, without a complete list, the files themselves ([`whole_files`]).
+//! 2. [`HistoryRemains::scan`] collects the intact records of each extent in the order of the file. They may include
+//!    copies, and records that contradict each other.
+//! 3. [`HistoryRemains::sort`] turns them into one history, which may have gaps.
+//!
+//! # Invariants
+//!
+//! The following holds for [`HistoryRemains::versions`] after the last step, whatever the files contain:
+//!
+//! - The sequence numbers are strictly ascending, and so are the [positions](Position).
+//! - Every record lies within the [`Bounds`] of the read, and its revision is above [`Revision::INITIAL`].
+//! - No record is present of which two intact copies differ in their revision, key or value.
+//!
+//! A record that would violate one of these rules counts as lost. The assertions in this module check only what
+//! its own steps have established, so damaged input cannot trigger them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -54,6 +73,62 @@ pub(crate) struct Version {
 impl Version {
     pub(super) fn creates_key(&self) -> bool {
         !self.is_tombstone && self.version == 1
+    }
+
+    fn position(&self) -> Position {
+        Position { main: self.main, sub: self.sub }
+    }
+
+    /// Returns the position that the next record has in a history without gaps.
+    fn next_position(&self) -> Position {
+        if self.ends_transaction {
+            Position::first_of(self.main.next())
+        } else {
+            Position { main: self.main, sub: self.sub.saturating_add(1) }
+        }
+    }
+
+    /// Returns whether `other` claims to be the same record, but has another revision, key or value.
+    fn contradicts(&self, other: &Version) -> bool {
+        self.seq == other.seq && (self.main != other.main || self.checksum != other.checksum)
+    }
+}
+
+/// The place of a record in the history. Positions are ordered by the revision, and then within the transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    main: Revision,
+    sub: u32,
+}
+
+impl Position {
+    /// The highest position that no record can have, because the first transaction follows the initial revision.
+    const BEFORE_HISTORY: Position = Position { main: Revision::INITIAL, sub: u32::MAX };
+
+    /// Returns the position of the first record of revision `main`.
+    fn first_of(main: Revision) -> Position {
+        Position { main, sub: 0 }
+    }
+}
+
+/// The highest sequence number and the highest revision that a record of the history can have.
+#[derive(Clone, Copy)]
+struct Bounds {
+    last_seq: Seq,
+    last_revision: Revision,
+}
+
+impl Bounds {
+    /// The bounds without a checkpoint. They leave room to compute the numbers that follow a record.
+    const WIDEST: Bounds = Bounds { last_seq: Seq(u64::MAX - 1), last_revision: Revision(i64::MAX - 2) };
+
+    fn of(checkpoint: Option<CheckpointMeta>) -> Bounds {
+        let Some(checkpoint) = checkpoint else { return Bounds::WIDEST };
+        Bounds { last_seq: Seq(checkpoint.mark.last_seq), last_revision: checkpoint.state.revision }
+    }
+
+    fn contains(self, version: &Version) -> bool {
+        (Seq(1)..=self.last_seq).contains(&version.seq) && version.main <= self.last_revision
     }
 }
 
@@ -108,7 +183,7 @@ pub(super) fn content_checksum(key: &[u8], value: &[u8]) -> u32 {
 /// The intact records of the history.
 #[derive(Default)]
 pub(super) struct HistoryRemains {
-    /// The records, in ascending order.
+    /// The records. The module comment states their invariants.
     pub versions: Vec<Version>,
     /// The revisions of the chunks that have lost records. It is `None` if the list of chunks is incomplete.
     pub damaged_chunks: Option<Vec<RangeInclusive<Revision>>>,
@@ -122,9 +197,35 @@ pub(super) struct HistoryRemains {
 /// A part of a segment file that holds records.
 struct Extent {
     segment: u64,
+    /// The offsets in the file. A truncated file may end before them.
     bytes: Range<u64>,
-    /// The number of records and their revisions, if the extent is a chunk of the checkpoint.
-    expected: Option<(u32, RangeInclusive<Revision>)>,
+    /// The expected contents, if the extent is a chunk of the checkpoint.
+    expected: Option<ExpectedRecords>,
+}
+
+/// The records that a chunk holds according to the checkpoint.
+struct ExpectedRecords {
+    count: u32,
+    revisions: RangeInclusive<Revision>,
+}
+
+impl Extent {
+    /// Appends the records in the part of the extent that exists to `history`. `files` has the length of each file.
+    fn scan_into(
+        &self,
+        history: &mut HistoryRemains,
+        disk: &mut dyn Disk,
+        files: &BTreeMap<FileName, u64>,
+    ) -> Result<(), DiskError> {
+        let file = FileName::History(self.segment);
+        let file_len = files.get(&file).copied().unwrap_or(0);
+        let len = self.bytes.end.min(file_len).saturating_sub(self.bytes.start);
+        if len > 0 {
+            let content = disk::read(&mut LenientDisk::new(disk), file, self.bytes.start, len as usize)?;
+            history.scan(&content, self.segment, self.bytes.start);
+        }
+        Ok(())
+    }
 }
 
 impl HistoryRemains {
@@ -136,22 +237,25 @@ impl HistoryRemains {
         on_progress: OnProgress<'_>,
     ) -> Result<HistoryRemains, DiskError> {
         let files: BTreeMap<FileName, u64> = disk.list()?.into_iter().collect();
-        let chunks = checkpoint.and_then(|checkpoint| listed_chunks(index, &checkpoint));
-        let mut history =
-            HistoryRemains { damaged_chunks: chunks.as_ref().map(|_| Vec::new()), ..Default::default() };
-        let extents = chunks.unwrap_or_else(|| whole_files(&files, checkpoint));
-        let total = extents.len() as u64;
-        for (done, Extent { segment, bytes, expected }) in (0..).zip(extents) {
-            on_progress(StageProgress { stage: "salvaging the history", done, total });
-            let (file, before) = (FileName::History(segment), history.versions.len());
-            let len = bytes.end.min(files.get(&file).copied().unwrap_or(0)).saturating_sub(bytes.start);
-            if len > 0 {
-                let content = disk::read(&mut LenientDisk::new(disk), file, bytes.start, len as usize)?;
-                history.scan(&content, segment, bytes.start);
+        let mut history = HistoryRemains::default();
+        let extents = match checkpoint.and_then(|checkpoint| listed_chunks(index, &checkpoint)) {
+            Some(chunks) => {
+                history.damaged_chunks = Some(Vec::new());
+                chunks
             }
-            let found = history.versions.len() - before;
-            if let Some((damaged, (records, revisions))) = history.damaged_chunks.as_mut().zip(expected) {
-                damaged.extend((found != records as usize).then_some(revisions));
+            None => whole_files(&files, checkpoint),
+        };
+        let total = extents.len() as u64;
+        for (done, extent) in (0..).zip(extents) {
+            on_progress(StageProgress { stage: "salvaging the history", done, total });
+            let count_before = history.versions.len();
+            extent.scan_into(&mut history, disk, &files)?;
+            let found_count = history.versions.len() - count_before;
+            if let Some(expected) = extent.expected
+                && found_count != expected.count as usize
+            {
+                let damaged = history.damaged_chunks.as_mut().expect("only listed chunks expect records");
+                damaged.push(expected.revisions);
             }
         }
         history.sort(checkpoint);
@@ -159,6 +263,8 @@ impl HistoryRemains {
     }
 
     /// Reads the records that follow `checkpoint`, or all records if it is `None`.
+    ///
+    /// Only [`HistoryRemains::versions`] is filled in.
     pub(super) fn read_after(
         disk: &mut dyn Disk,
         checkpoint: Option<CheckpointMeta>,
@@ -167,52 +273,46 @@ impl HistoryRemains {
         let last_seq = Seq(checkpoint.map_or(0, |checkpoint| checkpoint.mark.last_seq));
         let mut history = HistoryRemains::default();
         for Extent { segment, .. } in whole_files(&files, checkpoint) {
-            let (file, mut found) = (FileName::History(segment), HistoryRemains::default());
-            if files[&file] > 0 {
-                found.scan(
-                    &disk::read(&mut LenientDisk::new(disk), file, 0, files[&file] as usize)?,
-                    segment,
-                    0,
-                );
-            }
-            history.versions.extend(found.versions.into_iter().filter(|version| version.seq > last_seq));
+            // The extent of the checkpoint's segment ends at the checkpoint, but the later records lie behind that.
+            let file = Extent { segment, bytes: 0..files[&FileName::History(segment)], expected: None };
+            let mut found = HistoryRemains::default();
+            file.scan_into(&mut found, disk, &files)?;
+            found.versions.retain(|version| version.seq > last_seq);
+            history.versions.append(&mut found.versions);
         }
         history.sort(None);
         Ok(history)
     }
 
-    /// Adds the records in `bytes`, which start at `offset` of `segment`.
+    /// Appends the records in `bytes`, which start at `offset` of `segment`. The records need [`Self::sort`] afterwards.
+    ///
+    /// Every record starts at a multiple of [`record::ALIGN`]. After damage, the scan therefore tries each such offset
+    /// until it finds an intact record.
     fn scan(&mut self, bytes: &[u8], segment: u64, offset: u64) {
-        let parse =
-            |at: usize| bytes.get(at..).filter(|rest| Record::claimed_len(rest).is_some()).map(Record::parse);
         let mut at = 0;
         while at < bytes.len() {
-            at += match parse(at) {
-                Some(Ok(record)) => {
-                    self.add(&record, segment, offset + at as u64);
-                    record.padded_len()
-                }
-                // A value can contain bytes that look like a record. The value of a damaged record is
-                // therefore skipped if the next record in the sequence confirms its length.
-                _ => {
-                    if self.damaged_records.len() < DAMAGED_RECORDS_MAX {
-                        self.damaged_records.extend(DamagedRecord::read(&bytes[at..]));
-                    }
-                    Record::claimed_len(&bytes[at..])
-                        .map(|len| len.next_multiple_of(record::ALIGN))
-                        .filter(|len| match parse(at + len) {
-                            Some(Ok(next)) => self
-                                .versions
-                                .last()
-                                .is_some_and(|last| next.seq().0.wrapping_sub(last.seq.0) == 2),
-                            _ => false,
-                        })
-                        .unwrap_or(record::ALIGN)
-                }
-            };
+            let rest = &bytes[at..];
+            if let Some(record) = intact_record(rest) {
+                self.add(&record, segment, offset + at as u64);
+                at += record.padded_len();
+            } else {
+                self.add_damaged(rest);
+                let previous = self.versions.last().map(|version| version.seq);
+                at += confirmed_len(rest, previous).unwrap_or(record::ALIGN);
+            }
         }
     }
 
+    /// Keeps the remains of the record at the start of `bytes`, if its header is plausible and there is room.
+    fn add_damaged(&mut self, bytes: &[u8]) {
+        if self.damaged_records.len() < DAMAGED_RECORDS_MAX
+            && let Some(damaged) = DamagedRecord::read(bytes)
+        {
+            self.damaged_records.push(damaged);
+        }
+    }
+
+    /// Appends the summary of `record`, which is at `offset` of `segment`, unless its fields are invalid.
     fn add(&mut self, record: &Record<'_>, segment: u64, offset: u64) {
         let Some(Hint { key, entry }) = Hint::from_record(record) else { return };
         let name = self.keys.get(key).cloned().unwrap_or_else(|| key.into());
@@ -243,102 +343,299 @@ impl HistoryRemains {
         self.sort(checkpoint);
     }
 
-    /// Orders the records, and removes the copies that reclaim has made. Records that contradict each other
-    /// count as lost.
+    /// Establishes the invariants in the module comment for records that are in any order.
     fn sort(&mut self, checkpoint: Option<CheckpointMeta>) {
         let versions = &mut self.versions;
         versions.sort_unstable_by_key(|version| (version.seq, version.segment, version.offset));
-        let mut contradicted = BTreeSet::new();
-        versions.dedup_by(|copy, kept| {
-            if copy.seq == kept.seq && (copy.main, copy.checksum) != (kept.main, kept.checksum) {
-                contradicted.insert(kept.seq);
-            }
-            copy.seq == kept.seq
-        });
-        let end =
-            checkpoint.map_or((u64::MAX - 1, i64::MAX - 2), |at| (at.mark.last_seq, at.state.revision.0));
-        let mut last = (Revision::INITIAL, u32::MAX);
-        versions.retain(|version| {
-            let is_within = (1..=end.0).contains(&version.seq.0) && version.main.0 <= end.1;
-            let is_kept =
-                is_within && !contradicted.contains(&version.seq) && last < (version.main, version.sub);
-            last = if is_kept { (version.main, version.sub) } else { last };
-            is_kept
-        });
-        if checkpoint.is_none() && versions.last().is_some_and(|last| !last.ends_transaction) {
-            versions.truncate(versions.partition_point(|version| version.main < last.0));
+        remove_copies(versions);
+        remove_misplaced(versions, Bounds::of(checkpoint));
+        // Without a checkpoint to bound them, the records may end in the middle of a transaction.
+        if checkpoint.is_none() {
+            remove_unfinished_transaction(versions);
+        }
+        for (earlier, later) in versions.iter().zip(versions.iter().skip(1)) {
+            assert!(
+                earlier.seq < later.seq && earlier.position() < later.position(),
+                "record {} at {:?} precedes record {} at {:?}",
+                earlier.seq,
+                earlier.position(),
+                later.seq,
+                later.position(),
+            );
         }
     }
 
-    /// Returns the position of record `seq`, if it is intact and belongs to `key`.
+    /// Returns the index in [`Self::versions`] of record `seq`, if it is intact and belongs to `key`.
     pub(super) fn find(&self, seq: Seq, key: &[u8]) -> Option<usize> {
-        let position = self.versions.binary_search_by_key(&seq, |version| version.seq).ok();
-        position.filter(|at| *self.versions[*at].key == *key)
+        let at = self.versions.binary_search_by_key(&seq, |version| version.seq).ok()?;
+        (*self.versions[at].key == *key).then_some(at)
     }
 
     /// Returns the highest sequence number up to `last` that has no record, or 0 if all have one. Reclaim may
-    /// have removed that record, or it may be damaged.
+    /// have removed that record, or it may be damaged. No record may have a higher number than `last`.
     pub(super) fn last_missing_seq(&self, last: Seq) -> Seq {
-        let expected = (1..=last.0).rev();
-        let present = self.versions.iter().rev().zip(expected).take_while(|(found, seq)| found.seq.0 == *seq);
-        Seq(last.0 - present.count() as u64)
+        // Every number above `candidate`, up to `last`, has a record.
+        let mut candidate = last.0;
+        for version in self.versions.iter().rev() {
+            if candidate == 0 || version.seq.0 != candidate {
+                break;
+            }
+            candidate -= 1;
+        }
+        Seq(candidate)
     }
 
     /// Returns the ranges of revisions up to `last` that lack at least one of their records.
+    ///
+    /// The ranges are ascending, and a complete revision lies between any two of them.
     pub(super) fn incomplete_revisions(&self, last: Revision) -> Vec<RangeInclusive<Revision>> {
-        let (mut ranges, mut expected) =
-            (Vec::<RangeInclusive<Revision>>::new(), (Revision::INITIAL.next(), 0));
-        let found = self.versions.iter().map(|version| (version.main, version.sub, version.ends_transaction));
-        for (main, sub, ends_transaction) in found.chain([(last.next(), 0, true)]) {
-            if (main, sub) > expected {
-                let joined = ranges.pop_if(|previous| previous.end().next() >= expected.0);
-                let first = joined.map_or(expected.0, |previous| *previous.start());
-                ranges.push(first..=Revision(main.0 - i64::from(sub == 0)));
-            }
-            expected = if ends_transaction { (main.next(), 0) } else { (main, sub.saturating_add(1)) };
+        let end = Position::first_of(last.next());
+        let mut ranges = Vec::new();
+        // `ranges` accounts for every record that is missing before `expected`.
+        let mut expected = Position::first_of(Revision::INITIAL.next());
+        for version in &self.versions {
+            add_gap(&mut ranges, expected, version.position());
+            expected = version.next_position();
         }
+        add_gap(&mut ranges, expected, end);
         ranges
     }
 }
 
+/// Returns the record at the start of `bytes`, if its header is plausible and it is intact.
+fn intact_record(bytes: &[u8]) -> Option<Record<'_>> {
+    Record::claimed_len(bytes)?;
+    Record::parse(bytes).ok()
+}
+
+/// Returns the padded length of the damaged record at the start of `bytes`, if the next record confirms it.
+/// `previous` is the last intact record that has been found.
+///
+/// A value can contain bytes that look like a record, so the value of a damaged record should be skipped. Its length
+/// may be damaged too. The length is trusted only if it leads to an intact record, and exactly one sequence number
+/// is missing between `previous` and that record.
+fn confirmed_len(bytes: &[u8], previous: Option<Seq>) -> Option<usize> {
+    let len = Record::claimed_len(bytes)?.next_multiple_of(record::ALIGN);
+    let next = intact_record(bytes.get(len..)?)?;
+    let distance = next.seq().0.wrapping_sub(previous?.0);
+    (distance == 2).then_some(len)
+}
+
+/// Keeps the first of the copies that reclaim has made of a record, or none if they contradict each other.
+///
+/// `versions` must be sorted by sequence number. Afterwards, the sequence numbers are strictly ascending.
+fn remove_copies(versions: &mut Vec<Version>) {
+    // Copies are adjacent. If any two of them differ, then so do two neighbours.
+    let mut contradicted = BTreeSet::new();
+    for (earlier, later) in versions.iter().zip(versions.iter().skip(1)) {
+        assert!(earlier.seq <= later.seq, "record {} precedes record {}", earlier.seq, later.seq);
+        if earlier.contradicts(later) {
+            contradicted.insert(earlier.seq);
+        }
+    }
+    versions.dedup_by_key(|version| version.seq);
+    versions.retain(|version| !contradicted.contains(&version.seq));
+}
+
+/// Removes each record that lies outside `bounds`, or whose position is not above that of the last record kept.
+///
+/// Afterwards, the positions are strictly ascending. The remaining records keep their order.
+fn remove_misplaced(versions: &mut Vec<Version>, bounds: Bounds) {
+    let mut last_kept = Position::BEFORE_HISTORY;
+    versions.retain(|version| {
+        if !bounds.contains(version) || version.position() <= last_kept {
+            return false;
+        }
+        last_kept = version.position();
+        true
+    });
+}
+
+/// Removes the records of the last revision if the end of its transaction is missing.
+///
+/// The positions in `versions` must be ascending. Earlier revisions stay, even if they are incomplete too.
+fn remove_unfinished_transaction(versions: &mut Vec<Version>) {
+    let Some(last) = versions.last() else { return };
+    if !last.ends_transaction {
+        let kept_count = versions.partition_point(|version| version.main < last.main);
+        versions.truncate(kept_count);
+    }
+}
+
+/// Adds to `ranges` the revisions that lack records because the record at `found` came instead of that at `expected`.
+///
+/// `ranges` must not reach beyond the revision of `expected`. Its last range is extended if it touches the new one.
+fn add_gap(ranges: &mut Vec<RangeInclusive<Revision>>, expected: Position, found: Position) {
+    if found <= expected {
+        return;
+    }
+    // The gap includes the revision of `found` unless that is the first record of its transaction.
+    let last = if found.sub == 0 { Revision(found.main.0 - 1) } else { found.main };
+    match ranges.last_mut() {
+        Some(previous) if previous.end().next() >= expected.main => *previous = *previous.start()..=last,
+        _ => ranges.push(expected.main..=last),
+    }
+}
+
 /// Returns the chunks of `checkpoint`, or `None` if the index has lost any of their rows.
+///
+/// Each of the extents has [`Extent::expected`].
 fn listed_chunks(index: &IndexRemains, checkpoint: &CheckpointMeta) -> Option<Vec<Extent>> {
     let mut extents = Vec::new();
     let mut last_main = Revision::INITIAL;
     for (key, row) in index.rows(Table::HistoryChunk) {
         let info = ChunkInfo::decode(key, row)?;
-        let expected = Some((info.records, info.first_main..=info.last_main));
+        let expected = ExpectedRecords { count: info.records, revisions: info.first_main..=info.last_main };
         let bytes = info.offset..info.offset.checked_add(info.region.into())?;
-        extents.push(Extent { segment: info.segment, bytes, expected });
+        extents.push(Extent { segment: info.segment, bytes, expected: Some(expected) });
         last_main = info.last_main;
     }
+    // The chunk that was still being written has no row. The mark of the checkpoint describes it.
     let mark = checkpoint.mark;
-    let expected = Some((mark.records, last_main..=checkpoint.state.revision));
+    let expected = ExpectedRecords { count: mark.records, revisions: last_main..=checkpoint.state.revision };
     let bytes = mark.offset..mark.offset.checked_add(mark.written.into())?;
-    extents.push(Extent { segment: mark.segment, bytes, expected });
+    extents.push(Extent { segment: mark.segment, bytes, expected: Some(expected) });
     index.is_complete(Table::HistoryChunk).then_some(extents)
 }
 
-/// Returns the segment files of one history. A snapshot or a rebuild writes a separate history, whose segment
-/// numbers are higher by [`REPLACEMENT_SEGMENT_GAP`].
+/// Returns the segment files of one history: that of `checkpoint`, or else the newest finished one.
+///
+/// Each extent covers its file, except that the one in which `checkpoint` lies ends there. None of them has
+/// [`Extent::expected`].
 fn whole_files(files: &BTreeMap<FileName, u64>, checkpoint: Option<CheckpointMeta>) -> Vec<Extent> {
-    let segments = files.iter().filter_map(|(file, len)| match file {
-        FileName::History(segment) => Some((*segment, *len)),
-        _ => None,
-    });
-    let history_of = |segment: u64| segment / REPLACEMENT_SEGMENT_GAP;
-    let mut histories: BTreeSet<u64> = segments.clone().map(|(segment, _)| history_of(segment)).collect();
+    let chosen = match checkpoint {
+        Some(checkpoint) => Some(history_of(checkpoint.mark.segment)),
+        None => newest_finished_history(files),
+    };
+    let mut extents = Vec::new();
+    for (&file, &len) in files {
+        let FileName::History(segment) = file else { continue };
+        if Some(history_of(segment)) != chosen {
+            continue;
+        }
+        let end = match checkpoint.map(|checkpoint| checkpoint.mark) {
+            Some(mark) if mark.segment == segment => len.min(mark.offset.saturating_add(mark.written.into())),
+            _ => len,
+        };
+        extents.push(Extent { segment, bytes: 0..end, expected: None });
+    }
+    extents
+}
+
+/// Returns the number of the history to which `segment` belongs. A snapshot or a rebuild writes a separate history,
+/// whose segment numbers are higher by [`REPLACEMENT_SEGMENT_GAP`].
+fn history_of(segment: u64) -> u64 {
+    segment / REPLACEMENT_SEGMENT_GAP
+}
+
+/// Returns the number of the newest history in `files`. An unfinished replacement counts only if there is no other.
+fn newest_finished_history(files: &BTreeMap<FileName, u64>) -> Option<u64> {
+    let mut histories = BTreeSet::new();
+    for file in files.keys() {
+        if let FileName::History(segment) = file {
+            histories.insert(history_of(*segment));
+        }
+    }
     let is_newest_unfinished = files.keys().copied().any(quarantine::is_unfinished_replacement);
     if is_newest_unfinished && histories.len() > 1 {
         histories.pop_last();
     }
-    let chosen = checkpoint.map(|at| history_of(at.mark.segment)).or(histories.last().copied());
-    let end_of = |segment, len: u64| match checkpoint.map(|at| at.mark) {
-        Some(mark) if mark.segment == segment => len.min(mark.offset.saturating_add(mark.written.into())),
-        _ => len,
-    };
-    segments
-        .filter(|(segment, _)| Some(history_of(*segment)) == chosen)
-        .map(|(segment, len)| Extent { segment, bytes: 0..end_of(segment, len), expected: None })
-        .collect()
+    histories.last().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a record that ends its transaction.
+    fn version(seq: u64, main: i64, sub: u32) -> Version {
+        Version {
+            key: Rc::from(&b"key"[..]),
+            seq: Seq(seq),
+            prev: Seq(0),
+            main: Revision(main),
+            sub,
+            lease: LeaseId(0),
+            checksum: 0,
+            is_tombstone: false,
+            version: 1,
+            ends_transaction: true,
+            segment: 0,
+            offset: 0,
+            len: 0,
+        }
+    }
+
+    /// Returns a record that does not end its transaction.
+    fn unfinished(seq: u64, main: i64, sub: u32) -> Version {
+        Version { ends_transaction: false, ..version(seq, main, sub) }
+    }
+
+    fn sorted(versions: Vec<Version>) -> HistoryRemains {
+        let mut history = HistoryRemains { versions, ..HistoryRemains::default() };
+        history.sort(None);
+        history
+    }
+
+    fn seqs(versions: &[Version]) -> Vec<u64> {
+        versions.iter().map(|version| version.seq.0).collect()
+    }
+
+    #[test]
+    fn copy_in_the_lowest_segment_is_kept() {
+        let history = sorted(vec![Version { segment: 7, ..version(1, 2, 0) }, version(1, 2, 0)]);
+        assert_eq!(seqs(&history.versions), [1]);
+        assert_eq!(history.versions[0].segment, 0);
+    }
+
+    #[test]
+    fn record_whose_copies_differ_is_lost() {
+        for other in [Version { checksum: 1, ..version(1, 2, 0) }, version(1, 3, 0)] {
+            let history = sorted(vec![version(1, 2, 0), version(1, 2, 0), other, version(2, 4, 0)]);
+            assert_eq!(seqs(&history.versions), [2]);
+        }
+    }
+
+    #[test]
+    fn record_out_of_bounds_or_out_of_order_is_lost_and_does_not_affect_later_ones() {
+        let mut versions = vec![
+            version(0, 2, 0),
+            version(1, 1, 0),
+            version(2, 3, 0),
+            version(3, 3, 0),
+            version(4, 10, 0),
+            version(5, 4, 0),
+            version(6, 5, 0),
+        ];
+        remove_misplaced(&mut versions, Bounds { last_seq: Seq(5), last_revision: Revision(9) });
+        assert_eq!(seqs(&versions), [2, 5]);
+    }
+
+    #[test]
+    fn only_the_last_unfinished_transaction_is_removed() {
+        let history = sorted(vec![unfinished(1, 2, 0), unfinished(3, 3, 0), unfinished(4, 3, 1)]);
+        assert_eq!(seqs(&history.versions), [1]);
+    }
+
+    #[test]
+    fn last_missing_record_precedes_the_final_run() {
+        let history = sorted(vec![version(1, 2, 0), version(3, 4, 0), version(4, 5, 0)]);
+        assert_eq!(history.last_missing_seq(Seq(4)), Seq(2));
+        assert_eq!(history.last_missing_seq(Seq(5)), Seq(5));
+        assert_eq!(sorted(vec![version(1, 2, 0)]).last_missing_seq(Seq(1)), Seq(0));
+    }
+
+    #[test]
+    fn adjacent_incomplete_revisions_form_one_range() {
+        // Revision 3 lacks its end, 4 is missing, and 5 and 6 lack their start. Revisions 8 and 9 are missing.
+        let history = sorted(vec![
+            version(1, 2, 0),
+            unfinished(2, 3, 0),
+            version(6, 5, 1),
+            version(8, 6, 1),
+            version(9, 7, 0),
+        ]);
+        let expected = [Revision(3)..=Revision(6), Revision(8)..=Revision(9)];
+        assert_eq!(history.incomplete_revisions(Revision(9)), expected);
+    }
 }
