@@ -197,6 +197,25 @@ mod tests {
         assert!(!shows_other_founding(&io::ErrorKind::ConnectionRefused.into()));
     }
 
+    /// The protocol has no codes for these refusals, so a peer recognizes them by comparing the whole text with its own.
+    /// Version 0.1.0 sends and expects exactly these texts. If one were reworded, a member of another version could not
+    /// tell that the refusal is about a different founding of the cluster.
+    #[test]
+    fn refusals_that_peers_recognize_by_their_text_keep_the_text_of_the_first_release() {
+        let restored_peer = "this member was restored or imported, but the peer started empty and has already \
+             founded a cluster with other empty members. Stop those members, move their data directories away, and \
+             restore the same snapshot on them";
+        let earlier_cluster = "the peer was a member of this cluster, but now belongs to another founding of the cluster: \
+             a majority was started with empty or earlier data directories. Compare the sides with \
+             `etcdctl endpoint status`, or with `kontiki utl verify` once they are stopped, then stop \
+             the members whose data you do not need and move their data directories away";
+        assert_eq!(handshake_error(Refusal::RestoredPeer), HandshakeError::Other(restored_peer.to_owned()));
+        assert_eq!(
+            handshake_error(Refusal::EarlierCluster),
+            HandshakeError::Other(earlier_cluster.to_owned())
+        );
+    }
+
     #[test]
     fn only_host_names_are_looked_up() {
         for url in ["http://10.0.0.1:2380", "https://[::1]:2380", "unix://member:2380", "invalid"] {
