@@ -278,9 +278,9 @@ impl Segment {
     fn header(&self, is_encrypted: bool) -> Header {
         let (&Segment { previous_checksum, is_last_of_run, .. }, mut end) = (self, self.end.clone());
         if is_encrypted {
-            end.fingerprints.clear()
+            end.fingerprints.clear();
         } else {
-            end.outlines.clear()
+            end.outlines.clear();
         }
         Header {
             end,

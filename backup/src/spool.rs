@@ -56,7 +56,7 @@ impl Spool {
                 .expect("a block is not too long for the cipher");
             piece.copy_from_slice(&block[start..end]);
             bytes = rest;
-            number = number + 1;
+            number += 1;
             start = 0;
         }
     }

@@ -140,13 +140,16 @@ impl Http2ClientConnection {
     pub fn read(&mut self) -> io::Result<Option<ReadBuffer>> {
         let len = self.socket.read(&mut self.input.bytes[self.input.filled..])?;
         self.input.filled += len;
-        Ok((len > 0).then(|| std::mem::take(&mut self.input)))
+        if len == 0 {
+            return Ok(None);
+        }
+        Ok(Some(std::mem::take(&mut self.input)))
     }
 
     /// Takes back the buffer that [`Http2ClientConnection::read`] returned, and keeps any incomplete frame in it.
     pub fn restore_buffer(&mut self, mut input: ReadBuffer) {
         input.bytes.copy_within(input.taken..input.filled, 0);
-        input.filled = input.filled - input.taken;
+        input.filled -= input.taken;
         input.taken = 0;
         self.input = input;
     }

@@ -353,7 +353,9 @@ impl Writer<'_> {
             if let Some(end) = self.write_segment(segment).await? {
                 return Ok(end);
             }
-            if std::mem::replace(&mut last_write, Time::now()).distance(Time::now()) >= WRITER_TIMEOUT {
+            let previous_write = last_write;
+            last_write = Time::now();
+            if previous_write.distance(Time::now()) >= WRITER_TIMEOUT {
                 // Another process may have taken over meanwhile.
                 self.list_target.notify_one();
             }
@@ -669,7 +671,8 @@ impl Writer<'_> {
             match result {
                 Ok(()) => monitor.succeeded(EXPIRING),
                 Err(error @ Error::Target { action: "delete", .. }) if error.is_denied() => {
-                    if !std::mem::replace(&mut has_warned, true) {
+                    if !has_warned {
+                        has_warned = true;
                         let advice = "Old backups stay until something else deletes them";
                         monitor
                             .log(Level::Warn, format_args!("the target does not allow deletions. {advice}"));

@@ -161,7 +161,7 @@ impl Reader {
         let (mut kvs, mut last) = (0, &[][..]);
         for (field, value) in fields(message) {
             if let (2, Value::Bytes(kv)) = (field, value) {
-                kvs = kvs + 1;
+                kvs += 1;
                 last = kv;
             }
         }

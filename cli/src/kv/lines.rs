@@ -23,9 +23,9 @@ impl<W: Write> Lines<W> {
     /// Prints `bytes` and a newline.
     pub(super) fn line(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.is_terminal {
-            self.out.write_all(printable(bytes).as_bytes())?
+            self.out.write_all(printable(bytes).as_bytes())?;
         } else {
-            self.out.write_all(bytes)?
+            self.out.write_all(bytes)?;
         }
         self.out.write_all(b"\n")
     }

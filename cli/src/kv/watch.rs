@@ -86,7 +86,8 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<ExitCode, CommandError> {
                 }
                 Err(error) => RequestError::new(&endpoint, error),
             };
-            if std::mem::take(&mut is_connected) {
+            if is_connected {
+                is_connected = false;
                 note(format_args!("The watch was interrupted, and is reconnecting: {}", error.summary()));
             }
             errors.push(error);

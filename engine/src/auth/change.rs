@@ -147,7 +147,8 @@ impl Auth {
                 return Ok(invalidated);
             }
             Disable => {
-                if std::mem::take(&mut self.enabled) {
+                if self.enabled {
+                    self.enabled = false;
                     self.revision += 1;
                     invalidated = InvalidatedTokens::All;
                 }

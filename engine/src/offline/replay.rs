@@ -120,7 +120,7 @@ impl Replay<'_, '_> {
                 self.confirmed = self.member.store.applied_revision();
             }
             self.last = entry.id();
-            self.count = self.count + 1;
+            self.count += 1;
         }
         Ok(())
     }
@@ -260,7 +260,7 @@ impl Replay<'_, '_> {
                 }
             }
             self.last = entry.id();
-            self.count = self.count + 1;
+            self.count += 1;
         }
         Ok(())
     }

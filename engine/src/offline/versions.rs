@@ -140,9 +140,10 @@ impl VersionChecker {
         let Some(version) = self.find(entry.seq) else {
             return if may_be_missing { Ok(()) } else { Err(Contradiction::NoRecord) };
         };
-        if std::mem::replace(&mut version.is_referenced, true) {
+        if version.is_referenced {
             return Err(Contradiction::NotNewest);
         }
+        version.is_referenced = true;
         let is_same = version.key_checksum == crc32c::crc32c(key)
             && version.entry_checksum == entry_checksum(entry)
             && (entry.tombstone

@@ -424,8 +424,8 @@ impl ApplyQueue {
         self.published = self.applied;
         self.published_at = Some(now);
         // Writes that are replayed at startup were checked when they were first applied.
-        let has_unchecked_growth =
-            std::mem::take(&mut self.has_unchecked_growth) && self.published.index > self.replay_end;
+        let has_unchecked_growth = self.has_unchecked_growth && self.published.index > self.replay_end;
+        self.has_unchecked_growth = false;
         PublishedBatch { results: std::mem::take(&mut self.results), has_unchecked_growth }
     }
 

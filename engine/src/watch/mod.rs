@@ -504,8 +504,8 @@ impl Watchers {
         watcher.state = WatcherState::Unsynced(position);
         if was_synced {
             self.stream(stream).unsynced.push_back(slot);
-            self.synced = self.synced - 1;
-            self.unsynced = self.unsynced + 1;
+            self.synced -= 1;
+            self.unsynced += 1;
         }
     }
 
@@ -526,7 +526,10 @@ impl Watchers {
     pub fn poll_ready(&mut self) -> Option<StreamId> {
         loop {
             let slot = self.ready.pop()?;
-            if self.streams[slot as usize].as_mut().is_some_and(|stream| std::mem::take(&mut stream.ready)) {
+            if let Some(stream) = self.streams[slot as usize].as_mut()
+                && stream.ready
+            {
+                stream.ready = false;
                 return Some(StreamId(slot));
             }
         }
@@ -620,7 +623,8 @@ impl Watchers {
             self.stream(slot).is_active = true;
             self.active.insert(slot);
         }
-        if !std::mem::replace(&mut self.stream(slot).ready, true) {
+        if !self.stream(slot).ready {
+            self.stream(slot).ready = true;
             self.ready.push(slot);
         }
     }

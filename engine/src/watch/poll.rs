@@ -348,7 +348,8 @@ impl Watchers {
                 self.stream(stream).unsynced.rotate();
                 budget.spend();
                 return Ok(CatchUpStep::Continue);
-            } else if std::mem::take(&mut self.stream(stream).has_joined) {
+            } else if self.stream(stream).has_joined {
+                self.stream(stream).has_joined = false;
                 // The watchers of the other streams get a turn to join as well, before the pass moves away from them.
                 return Ok(CatchUpStep::More);
             } else {
@@ -456,8 +457,8 @@ impl Watchers {
     /// Makes a watcher that has caught up synced, and takes it off its stream's list of unsynced watchers.
     fn mark_synced(&mut self, slot: u32, stream: u32) {
         self.table.get_mut(slot).state = WatcherState::Synced;
-        self.synced = self.synced + 1;
-        self.unsynced = self.unsynced - 1;
+        self.synced += 1;
+        self.unsynced -= 1;
         self.stream(stream).unsynced.remove(slot);
     }
 

@@ -49,8 +49,8 @@ impl Watchers {
             let watcher = self.table.get_mut(slot);
             let from = match &watcher.state {
                 WatcherState::Unsynced(unsynced) => {
-                    self.synced = self.synced + 1;
-                    self.unsynced = self.unsynced - 1;
+                    self.synced += 1;
+                    self.unsynced -= 1;
                     unsynced.from
                 }
                 _ => watcher.min_revision.max(self.complete.revision.next()),
@@ -64,8 +64,8 @@ impl Watchers {
                 self.stream(stream).push(QueueItem::Compacted { id, compacted });
             } else if from <= current {
                 watcher.state = WatcherState::Unsynced(UnsyncedWatcher { from, at: None, found: None });
-                self.synced = self.synced - 1;
-                self.unsynced = self.unsynced + 1;
+                self.synced -= 1;
+                self.unsynced += 1;
                 self.stream(stream).unsynced.push_back(slot);
             }
         }

@@ -71,7 +71,8 @@ impl Watchers {
 
     /// Notifies the tracked streams that are behind the matched revision and are not paused.
     pub(super) fn advance_tracking(&mut self, now: Instant) {
-        if std::mem::replace(&mut self.tracked.revision, self.complete.revision) != self.complete.revision {
+        if self.tracked.revision != self.complete.revision {
+            self.tracked.revision = self.complete.revision;
             while let Some(slot) = self.tracked.awaiting_revision.pop_first() {
                 if self.stream(slot).tracking.take_if(|tracking| now >= tracking.until).is_none() {
                     self.tracked.paused.insert((now, slot));

@@ -160,7 +160,9 @@ impl Call {
 
     /// Marks the call as done. If it had been reported, also records `code` in the statistics.
     pub(super) fn end(&mut self, code: Code, stats: &CallStats) {
-        if std::mem::replace(&mut self.phase, CallPhase::Done) != CallPhase::Reported {
+        let was_reported = self.phase == CallPhase::Reported;
+        self.phase = CallPhase::Done;
+        if !was_reported {
             return;
         }
         stats.on_handled(self.method, code);

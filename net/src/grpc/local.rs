@@ -139,7 +139,8 @@ struct Shared {
 
 impl Shared {
     fn wake_server(&mut self) {
-        if !std::mem::replace(&mut self.is_ready, true) {
+        if !self.is_ready {
+            self.is_ready = true;
             self.ready_calls.keys.borrow_mut().push_back(self.key);
             if let Some(wake) = self.ready_calls.wake.get() {
                 wake();
@@ -506,7 +507,8 @@ impl LocalServer {
         self.work_left = units - i64::from(std::mem::take(&mut shared.caller_work));
         shared.is_ready = false;
         // The caller runs only after the turn, by which time the memory limit has been enforced.
-        if std::mem::take(&mut shared.is_charge_unchecked) {
+        if shared.is_charge_unchecked {
+            shared.is_charge_unchecked = false;
             shared.wake_caller();
         }
     }
@@ -522,7 +524,8 @@ impl LocalServer {
         }
         let mut shared = self.shared.borrow_mut();
         let has_input = !shared.requests.messages.is_empty() || shared.half_closed && !self.call.half_closed;
-        let is_started = std::mem::take(&mut shared.is_starting) || has_input;
+        let is_started = shared.is_starting || has_input;
+        shared.is_starting = false;
         if is_started && self.call.kind == MethodKind::Streaming && self.call.phase == CallPhase::Receiving {
             self.call.mark_reported(&self.stats);
             return Some(Event::Call { call, method, metadata: &self.call.metadata });
@@ -653,7 +656,8 @@ impl LocalServer {
             return false;
         }
         self.call.end(status.code, &self.stats);
-        let is_truncated = std::mem::take(&mut self.call.message_left) > 0 && status.code == Code::Ok;
+        let is_truncated = self.call.message_left > 0 && status.code == Code::Ok;
+        self.call.message_left = 0;
         self.partial = Vec::new();
         self.call.charged_bytes = 0;
         self.wants_writable = false;

@@ -479,8 +479,8 @@ fn large_request_never_waits_for_a_window() {
     let (mut connection, mut stream) = (65_535i64, 65_535i64);
     for part in body.chunks(16_384) {
         assert!(connection >= part.len() as i64 && stream >= part.len() as i64, "no window left");
-        connection = connection - part.len() as i64;
-        stream = stream - part.len() as i64;
+        connection -= part.len() as i64;
+        stream -= part.len() as i64;
         client.feed(&data(1, part, 0));
         for line in std::mem::take(&mut client.lines) {
             match line.strip_prefix("< window ").and_then(|line| line.split_once(" +")) {

@@ -311,7 +311,8 @@ impl Dialer {
                 self.has_new_failure = true;
             }
         }
-        let backoff = if std::mem::take(&mut self.retries_early) { BACKOFF_MIN } else { self.backoff };
+        let backoff = if self.retries_early { BACKOFF_MIN } else { self.backoff };
+        self.retries_early = false;
         if let Some(elapsed) = hurried_for {
             self.state =
                 State::Waiting { until: self.started_at + elapsed.clamp(HURRIED_BACKOFF_MIN, BACKOFF_MIN) };

@@ -67,7 +67,8 @@ impl Peer {
             if has_lost {
                 shared.events.push_back(Event::MessagesLost(to, lane));
             }
-            if std::mem::replace(carrier, next) != next {
+            if *carrier != next {
+                *carrier = next;
                 shared.actions.push_back(Action::SetCarrier { to, lane, socket: next });
             }
         }

@@ -241,7 +241,10 @@ impl Connections {
             seeded!(KeepConnectionsOfOldProcess, return false);
             old.peer == member && old.liveness.incarnation != incarnation
         });
-        if self.peers.get_mut(&member).is_some_and(|peer| std::mem::take(&mut peer.was_running)) {
+        if let Some(peer) = self.peers.get_mut(&member)
+            && peer.was_running
+        {
+            peer.was_running = false;
             self.shared.events.push_back(Event::Stopped(member));
         }
         Ok(())
@@ -310,8 +313,9 @@ impl Connections {
         let has_dialled = |peer: &Peer| peer.dialers.iter().any(|dialer| dialer.socket() == Some(socket));
         if let Some((member, peer)) = self.peers.iter_mut().find(|(_, peer)| has_dialled(peer))
             && !self.connected.contains(member)
-            && std::mem::take(&mut peer.was_running)
+            && peer.was_running
         {
+            peer.was_running = false;
             self.shared.events.push_back(Event::Stopped(*member));
         }
     }

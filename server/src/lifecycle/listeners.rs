@@ -80,13 +80,14 @@ pub(super) async fn stop_while_gone(listeners: &[ListenGuard], context: &ThreadC
     loop {
         context.next_tick().await;
         let looks_gone = context.state.borrow().dispatcher.looks_gone();
-        if std::mem::replace(&mut is_stopped, looks_gone) == looks_gone {
+        if is_stopped == looks_gone {
             continue;
         }
+        is_stopped = looks_gone;
         if looks_gone {
-            context.log.warn("closing the client ports until the disk has space again", &[])
+            context.log.warn("closing the client ports until the disk has space again", &[]);
         } else {
-            context.log.info("opening the client ports again", &[])
+            context.log.info("opening the client ports again", &[]);
         }
         for guard in listeners {
             if let ListenGuard::Tcp(listener) = guard

@@ -67,7 +67,8 @@ impl ConnectionLog {
     /// Records that the lane has a new carrier.
     pub(super) fn on_connected(&mut self, log: &Logger) {
         self.connected_at.get_or_insert_with(Instant::now);
-        if !std::mem::replace(&mut self.logged_as_connected, true) {
+        if !self.logged_as_connected {
+            self.logged_as_connected = true;
             let peer = format!("{:x}", self.peer);
             log.announce(
                 "established TCP streaming connection with remote peer",
@@ -78,7 +79,8 @@ impl ConnectionLog {
 
     /// Records that the peer has accepted a handshake of this member.
     pub(super) fn on_dialled(&mut self, log: &Logger) {
-        if std::mem::take(&mut self.logged_as_one_way) {
+        if self.logged_as_one_way {
+            self.logged_as_one_way = false;
             log.info("can dial remote peer again", &[("remote-peer-id", &format!("{:x}", self.peer))]);
         }
     }
@@ -159,7 +161,11 @@ impl ConnectionLog {
     }
 
     fn should_log_bulk_error(&mut self, now: Instant) -> bool {
-        let (true, Some(connected_at)) = (std::mem::take(&mut self.has_bulk_loss), self.connected_at) else {
+        if !self.has_bulk_loss {
+            return false;
+        }
+        self.has_bulk_loss = false;
+        let Some(connected_at) = self.connected_at else {
             return false;
         };
         self.bulk_failed_at.take_if(|at| *at < connected_at || now >= *at + REPEATED_BULK_FAILURE.end);

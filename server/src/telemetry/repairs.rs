@@ -142,7 +142,8 @@ impl RepairLog {
     /// Reports a pass of the scrub that has completed since the previous call.
     fn observe_scrub(&mut self, replica: &Replica) {
         let passes = replica.integrity().scrub_passes();
-        if std::mem::replace(&mut self.scrub_passes, passes) != passes {
+        if self.scrub_passes != passes {
+            self.scrub_passes = passes;
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
             self.metrics.scrub_last_completed.set(now.as_secs() as f64);
             self.log.info("scrub completed; the index and the history are intact", &[]);

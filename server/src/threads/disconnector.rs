@@ -94,7 +94,11 @@ fn run(
             let activity = cpu_time.map(|time| (time, watched.tick_count.load(Ordering::Relaxed)));
             let is_blocked = watchdog.tick(CHECK_INTERVAL, activity);
             if watched.is_replica {
-                replica_blocked.send_if_modified(|old| std::mem::replace(old, is_blocked) || is_blocked);
+                replica_blocked.send_if_modified(|published| {
+                    let was_blocked = *published;
+                    *published = is_blocked;
+                    was_blocked || is_blocked
+                });
             }
             if is_blocked
                 && watched.is_replaceable.load(Ordering::Relaxed)

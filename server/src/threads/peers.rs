@@ -48,9 +48,9 @@ impl PeerSink for ThreadContext<Replica> {
         let replica = &mut self.state.borrow_mut().store;
         if replica.peers().reveals_data_loss(state) {
             if state.receiver_has_run {
-                log_data_loss(&self.log, replica.member(), Some(member))
+                log_data_loss(&self.log, replica.member(), Some(member));
             } else {
-                log_missing_restore(&self.log, replica.member(), member)
+                log_missing_restore(&self.log, replica.member(), member);
             }
             if let Err(error) = replica.peers_mut().report_data_loss() {
                 self.log

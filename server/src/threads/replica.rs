@@ -285,7 +285,8 @@ impl ReplicaThread {
         loop {
             // Each tick can cause one iteration itself, which does not count as activity.
             let iterations = connections.flush_count();
-            let is_idle = iterations <= std::mem::replace(&mut iterations_before, iterations) + 1;
+            let is_idle = iterations <= iterations_before + 1;
+            iterations_before = iterations;
             let interval_max = if is_idle { IDLE_TICK_INTERVAL } else { TICK_INTERVAL_MAX };
             let due = connections.next_timeout().map_or(replica_due, |due| due.min(replica_due));
             let wait = due.saturating_duration_since(Instant::now());

@@ -26,7 +26,10 @@ impl Watchdog {
     /// `interval` is the intended time between two calls, and not the real one, so that a pause of the whole process
     /// does not count.
     pub(super) fn tick(&mut self, interval: Duration, activity: Option<(Duration, u64)>) -> bool {
-        let is_blocked = activity.is_some() && std::mem::replace(&mut self.activity, activity) == activity;
+        let is_blocked = activity.is_some() && self.activity == activity;
+        if activity.is_some() {
+            self.activity = activity;
+        }
         self.waited = if is_blocked { self.waited + interval } else { Duration::ZERO };
         self.waited >= self.stuck_timeout
     }

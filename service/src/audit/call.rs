@@ -87,7 +87,8 @@ impl AuditedCall {
 
     /// Writes a line that says that the call is in progress, at most once.
     pub(super) fn write_pending(&mut self) {
-        if !std::mem::replace(&mut self.has_pending_line, true) {
+        if !self.has_pending_line {
+            self.has_pending_line = true;
             drop(AuditedCall::new(
                 &self.log,
                 AuditRecord { outcome: CallOutcome::Pending, ..self.record.clone() },
@@ -181,7 +182,8 @@ impl Drop for AuditedCall {
         if !record.is_admin_change
             && let Some(urls) = &mut record.peer_urls
         {
-            urls.is_truncated |= !std::mem::take(&mut self.more_peer_urls).is_empty();
+            let omitted = std::mem::take(&mut self.more_peer_urls);
+            urls.is_truncated |= !omitted.is_empty();
         }
         self.log.write(record);
         for urls in self.more_peer_urls.drain(..) {

@@ -32,9 +32,9 @@ fn dialled(text: &str) -> String {
     let mut out = format!("{}://", url.scheme().name());
     for byte in url.address().bytes().take(TEXT_BYTES_MAX) {
         if byte.is_ascii_graphic() && !br#",%"\"#.contains(&byte) {
-            out.push(char::from(byte))
+            out.push(char::from(byte));
         } else {
-            _ = write!(out, "%{byte:02X}")
+            _ = write!(out, "%{byte:02X}");
         }
     }
     out

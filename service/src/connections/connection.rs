@@ -173,9 +173,11 @@ impl UserLabel {
     /// Labels the newest call with the user that was passed to [`UserLabel::prepare`] for it, if any.
     #[inline]
     pub(crate) fn apply(&mut self, server: &mut Transport, call: CallHandle) {
-        if std::mem::take(&mut self.is_pending)
-            && let Some(origin) = server.origin(call)
-        {
+        if !self.is_pending {
+            return;
+        }
+        self.is_pending = false;
+        if let Some(origin) = server.origin(call) {
             origin.user.clone_from(&self.name);
         }
     }

@@ -449,8 +449,9 @@ impl Connections {
     #[inline]
     pub(crate) fn mark_dirty(&mut self, conn: ConnId) {
         if let Some(connection) = self.conns.get_mut(conn.0)
-            && !std::mem::replace(&mut connection.is_dirty, true)
+            && !connection.is_dirty
         {
+            connection.is_dirty = true;
             match connection.server {
                 Transport::Http2(_) => self.dirty.push(conn),
                 Transport::Local(..) | Transport::Frontend(_) => self.local.dirty.push_back(conn),

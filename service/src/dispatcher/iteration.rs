@@ -260,7 +260,8 @@ impl Dispatcher {
             self.deliver(call_key, reply, store);
         }
         if !self.is_suspended {
-            if std::mem::replace(&mut self.startup, status.startup) != status.startup {
+            if self.startup != status.startup {
+                self.startup = status.startup;
                 let is_early = |state: &mut CallState| match state {
                     CallState::AwaitingAuth(stream) => stream.is_early,
                     state => matches!(state, CallState::Suspended(_)),

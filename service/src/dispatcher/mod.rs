@@ -326,11 +326,10 @@ impl Dispatcher {
         let call_key = CallKey { conn, call: LOCAL_CALL_ID };
         let started = self.open.calls.wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| {
             if self.is_suspended {
-                Err(ApiError::Reopening)
-            } else {
-                replica.integrity_mut().begin_initial_check(id);
-                Ok(())
+                return Err(ApiError::Reopening);
             }
+            replica.integrity_mut().begin_initial_check(id);
+            Ok(())
         });
         if let Err(error) = started {
             self.open.end(call_key, &RpcError::from(error).into());

@@ -38,7 +38,10 @@ impl RequestBody for Http2Body<'_> {
     }
 
     async fn read_small(&mut self, len_max: usize, _: &RequestCall) -> Option<Vec<u8>> {
-        (self.text.len() <= len_max).then(|| std::mem::take(&mut self.text))
+        if self.text.len() > len_max {
+            return None;
+        }
+        Some(std::mem::take(&mut self.text))
     }
 }
 

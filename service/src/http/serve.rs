@@ -268,7 +268,8 @@ impl Http1Body<'_> {
                 let next = Pin::new(&mut self.incoming).poll_frame(context);
                 // A client that has sent its whole body may have closed its side, which this phase does not
                 // allow.
-                if next.is_pending() && !std::mem::replace(&mut has_waited, true) {
+                if next.is_pending() && !has_waited {
+                    has_waited = true;
                     (self.on_phase)(RequestPhase::Body);
                 }
                 next
@@ -466,7 +467,11 @@ pub(crate) mod tests {
             let mut has_yielded = false;
             poll_fn(|context| {
                 context.waker().wake_by_ref();
-                if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
+                if has_yielded {
+                    return Poll::Ready(());
+                }
+                has_yielded = true;
+                Poll::Pending
             })
             .await;
             Err(ApiError::LeaderChanged)

@@ -258,8 +258,8 @@ impl RecordList {
     fn write_keys(&mut self, encoded: &[u8], out: &mut Vec<u8>, end: usize) -> Option<FillStatus> {
         let copied = copy(&[encoded], self.done, out, end);
         assert!(copied as u64 <= self.remaining, "a list of keys is longer than the index reported");
-        self.done = self.done + copied;
-        self.remaining = self.remaining - copied as u64;
+        self.done += copied;
+        self.remaining -= copied as u64;
         (self.done < encoded.len()).then_some(FillStatus::Full)
     }
 

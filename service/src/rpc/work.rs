@@ -72,8 +72,8 @@ fn contents(txn: &Txn<'_>) -> (usize, usize) {
             Op::DeleteRange(delete) => data_len += keys_len(delete.keys),
             Op::Txn(nested) => {
                 let (nested_count, nested_len) = contents(nested);
-                op_count = op_count + nested_count;
-                data_len = data_len + nested_len;
+                op_count += nested_count;
+                data_len += nested_len;
             }
             Op::Unset => {}
         }

@@ -423,8 +423,8 @@ impl EventSizer {
                         self.remaining = before;
                         return Ok(SizeProgress::Fragment);
                     }
-                    self.len = self.len + len;
-                    self.count = self.count + 1;
+                    self.len += len;
+                    self.count += 1;
                 }
                 Next::End => return Ok(SizeProgress::Complete),
                 Next::More => return Ok(SizeProgress::BudgetExhausted),

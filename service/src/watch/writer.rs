@@ -270,7 +270,7 @@ impl WatchWriter<'_> {
                 let part = &wire[unsent.start..][..self.capacity];
                 self.server.push_chunk(self.call, |out| out.extend_from_slice(part));
                 self.capacity = 0;
-                unsent.start = unsent.start + part.len();
+                unsent.start += part.len();
                 position.skip += part.len();
                 continue;
             }
@@ -291,13 +291,13 @@ impl WatchWriter<'_> {
                 // forever.
                 return Err(StopReason::Lost);
             }
-            self.capacity = self.capacity - written;
-            position.skip = position.skip + written;
+            self.capacity -= written;
+            position.skip += written;
             position.record = slices.started_record(position.skip);
             if position.skip as u64 == wire::event_len(&event) {
                 position.left = next;
                 position.skip = 0;
-                position.count = position.count - 1;
+                position.count -= 1;
                 watches.events_sent += 1;
             }
         }

@@ -85,7 +85,7 @@ fn measured_time_keeps_a_task_to_its_share_however_wrong_its_estimates_are() {
             scheduler.set_backlog(Task::ClientSnapshot, true);
             assert!(scheduler.used(Class::Maintenance) <= 1024);
             now = now + took + SHORT;
-            busy = busy + took;
+            busy += took;
             if let Wakeup::At(at) = scheduler.next_wakeup() {
                 now = now.max(at);
             }
@@ -113,7 +113,7 @@ fn task_with_cheap_and_expensive_slices_gets_its_share_of_the_time() {
         }
         scheduler.end_sample(took);
         now = now + took + SHORT;
-        busy = busy + took;
+        busy += took;
         if let Wakeup::At(at) = scheduler.next_wakeup() {
             now = now.max(at);
         }

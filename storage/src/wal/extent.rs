@@ -66,7 +66,8 @@ impl ExtentList {
 
     /// Adds the next durable block of the WAL.
     pub(super) fn push(&mut self, (block, first_index): DurableBlock) {
-        let is_next = std::mem::replace(&mut self.last_number, block.number) + 1 == block.number;
+        let is_next = self.last_number + 1 == block.number;
+        self.last_number = block.number;
         let is_replaced = |extent: &mut Extent| first_index.is_some_and(|first| first <= extent.first_index);
         while self.extents.pop_back_if(is_replaced).is_some() {}
         if let Some(Extent { blocks, .. }) = self.extents.back_mut()
@@ -150,8 +151,8 @@ impl ExtentRead {
                     _ => {}
                 }
             }
-            at = at + block_len;
-            number = number + 1;
+            at += block_len;
+            number += 1;
         }
         entries.retain(|entry| self.indexes.contains(&entry.index));
         Ok(entries)

@@ -206,7 +206,7 @@ fn send(
             if len + encoded.len() > MESSAGE_BYTES_MAX {
                 break;
             }
-            len = len + encoded.len();
+            len += encoded.len();
             total = with_next;
             let id = stream.unwrap_or_else(|| client.open_call(route.path, headers));
             client.send_data(id, &frame_message(&encoded, false), stream.is_none());

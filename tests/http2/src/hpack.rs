@@ -146,9 +146,9 @@ fn take_integer(block: &mut &[u8], prefix_bits: u32) -> usize {
     let (mut continues, mut shift) = (value == prefix_max, 0);
     while continues {
         let byte = next();
-        value = value + ((byte & 0x7f) << shift);
+        value += (byte & 0x7f) << shift;
         continues = byte >= 0x80;
-        shift = shift + 7;
+        shift += 7;
     }
     value
 }

@@ -170,7 +170,7 @@ impl<'a> DumpReader<'a> {
                 let expected = self.parts.get(&wrong.seq);
                 return Err(DumpError::Violation(format!("{wrong:?} is stored, but {expected:?} is right")));
             }
-            rows = rows + 1;
+            rows += 1;
             from = Seq(last.0 + 1);
         }
         Ok(rows)

@@ -373,7 +373,8 @@ impl ActiveChunk {
     /// Writes the checksum of the newest record, if it has none yet. `last` marks the record as the end of
     /// its transaction.
     pub fn seal_record(&mut self, last: bool) {
-        if std::mem::take(&mut self.has_unsealed_record) {
+        if self.has_unsealed_record {
+            self.has_unsealed_record = false;
             let row = self.table.rows.last().expect("an unsealed record has a row");
             record::seal(&mut self.bytes[row.offset as usize..], last);
         }

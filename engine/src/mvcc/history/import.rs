@@ -138,7 +138,7 @@ impl HistoryImporter {
         if self.offset > 0 {
             self.write();
             self.ops.push_back(Op::Sync { file: FileName::History(self.segment) });
-            self.segment = self.segment + 1;
+            self.segment += 1;
             self.offset = 0;
         }
     }

@@ -407,7 +407,8 @@ impl History {
     /// Marks the last appended record as the end of its transaction. Does nothing if the transaction had no
     /// records.
     pub fn end_transaction(&mut self) {
-        if std::mem::take(&mut self.in_transaction) {
+        if self.in_transaction {
+            self.in_transaction = false;
             self.records.active.as_mut().expect("an open transaction has a record").seal_record(true);
         }
     }

@@ -53,7 +53,7 @@ impl<'a> Prefetch<'a> {
     pub fn add_run(&mut self, first: Seq) {
         self.misses.push(CacheMiss::Run(first));
         self.examined = EXAMINED_MAX;
-        self.bytes = self.bytes + BYTES_MAX;
+        self.bytes += BYTES_MAX;
     }
 
     /// Returns the loads to request, and an estimate of their total size in bytes.

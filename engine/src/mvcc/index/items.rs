@@ -166,7 +166,7 @@ impl Items {
                 break;
             }
             left = with;
-            cut = cut + 1;
+            cut += 1;
         }
         // If that split does not fit, the new entry has shortened the common prefix. It is then the first or
         // the last entry, and the others fit in a page without it.

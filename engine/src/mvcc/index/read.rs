@@ -152,7 +152,7 @@ pub fn estimate_first_leaves<R: ReadPages>(
             && let Some(rest) = rank.checked_sub(node.child(slot)?.live)
         {
             rank = rest;
-            slot = slot + 1;
+            slot += 1;
         }
         Ok(slot)
     })

@@ -243,8 +243,9 @@ impl Health {
             self.progress.trust_uplink();
         }
         if let (Some(shedding), Some(commit)) = (&mut self.shedding, report.commit)
-            && std::mem::take(&mut shedding.is_outdated)
+            && shedding.is_outdated
         {
+            shedding.is_outdated = false;
             shedding.catch_up_to = shedding.catch_up_to.max(commit);
         }
         // The clients of that member arrive before the next tick.

@@ -186,7 +186,9 @@ impl Progress {
     /// That does not excuse its predecessor, whose link failed earlier. The next resignation does, because a majority
     /// of former leaders would otherwise depose every leader, even in an idle cluster.
     pub(super) fn on_leader_resigned(&mut self) {
-        if !std::mem::take(&mut self.has_stepped_down) {
+        if self.has_stepped_down {
+            self.has_stepped_down = false;
+        } else {
             self.trust_uplink();
         }
     }

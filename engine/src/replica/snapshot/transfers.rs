@@ -91,7 +91,7 @@ impl TransferMeter {
     /// Records that the recipient has accepted `bytes` more bytes.
     pub(crate) fn on_progress(&mut self, now: Instant, bytes: usize) {
         self.progressed_at = now;
-        self.bytes = self.bytes + bytes as u64;
+        self.bytes += bytes as u64;
     }
 
     /// Records that a part of a large message between this member and `peer` has arrived, which may be a chunk.

@@ -285,7 +285,7 @@ mod tests {
             now = acked_at;
             let acked_bytes = window.on_progress(now, next);
             if now > clock.at(30_000) {
-                bytes = bytes + acked_bytes;
+                bytes += acked_bytes;
                 queue = queue.max(free_at.saturating_duration_since(now));
             }
         }

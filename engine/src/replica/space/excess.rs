@@ -68,7 +68,10 @@ impl ExcessCheck {
 
     /// Records that the writes of other members have taken the database to its quota.
     pub(super) fn on_growth(&mut self) {
-        self.has_input |= !std::mem::replace(&mut self.has_grown, true);
+        if !self.has_grown {
+            self.has_grown = true;
+            self.has_input = true;
+        }
     }
 
     /// Records the outcome of the request for a read index.

@@ -19,7 +19,9 @@ impl ReclaimProgress {
     pub(super) fn observe(&mut self, now: Instant, is_preparing: bool, store: &WritableStore) {
         let reclaim = store.reclaim_state();
         let position = (reclaim.next(), reclaim.stats().rewritten_bytes);
-        if std::mem::replace(&mut self.position, position) != position || is_preparing {
+        let has_moved = self.position != position;
+        self.position = position;
+        if has_moved || is_preparing {
             self.advanced_at = Some(now);
         }
     }

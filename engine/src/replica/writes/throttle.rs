@@ -32,7 +32,8 @@ impl WriteThrottle {
     /// Returns whether proposals may go ahead now. `should_wait` says that there are some, and that the
     /// background work is behind.
     pub(super) fn admits(&mut self, now: Instant, should_wait: bool) -> bool {
-        let should_wait = !std::mem::take(&mut self.is_exempt) && should_wait;
+        let should_wait = should_wait && !self.is_exempt;
+        self.is_exempt = false;
         let until = should_wait.then(|| self.delayed_until.unwrap_or(now + DELAY_MAX));
         self.delayed_count += u64::from(should_wait && self.delayed_until.is_none());
         self.delayed_until = until.filter(|until| now < *until);

@@ -118,7 +118,7 @@ fn committed_header(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<Snapsho
             return Ok(None);
         }
         last = at;
-        at = at + (PREFIX_LEN + rest) as u64;
+        at += (PREFIX_LEN + rest) as u64;
     }
     let commit = SnapshotChunk::Commit.encode();
     let ends_at_commit = at == len && len - last == commit.len() as u64;

@@ -166,7 +166,8 @@ impl Server {
             call.take_progress();
             if call.needs_message_deadline() {
                 call.message_deadline = Some(due);
-                if !std::mem::replace(&mut call.has_timer, true) {
+                if !call.has_timer {
+                    call.has_timer = true;
                     self.add_message_deadline(due, id);
                 }
             } else if call.phase == CallPhase::Receiving {

@@ -32,9 +32,9 @@ pub fn printable(bytes: &[u8]) -> String {
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             if is_unprintable(character) {
-                text.extend(character.escape_default())
+                text.extend(character.escape_default());
             } else {
-                text.push(character)
+                text.push(character);
             }
         }
         text.extend(chunk.invalid().escape_ascii().map(char::from));

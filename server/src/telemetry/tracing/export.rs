@@ -111,9 +111,9 @@ impl Exporter {
         self.metrics.spans_exported.inc_by(count - lost);
         self.metrics.spans_dropped.inc_by(lost);
         let dropped = self.metrics.spans_dropped.get();
-        if dropped > std::mem::replace(&mut self.dropped_before, dropped)
-            && self.limiter.check(Instant::now(), ()).is_some()
-        {
+        let has_dropped_more = dropped > self.dropped_before;
+        self.dropped_before = dropped;
+        if has_dropped_more && self.limiter.check(Instant::now(), ()).is_some() {
             self.log.warn(
                 "dropped tracing spans",
                 &[

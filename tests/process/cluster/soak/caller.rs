@@ -63,7 +63,7 @@ impl<'a> Caller<'a> {
         };
         ensure!(since.elapsed() < PROGRESS_TIMEOUT, "no member serves a client; the last error is {error}");
         self.client = None;
-        self.index = self.index + 1;
+        self.index += 1;
         self.failing_since = Some(since);
         thread::sleep(RETRY_DELAY);
         Ok(None)

@@ -126,7 +126,7 @@ impl ResumingWatch<'_> {
             ensure!(started.elapsed() < PROGRESS_TIMEOUT, "it is silent after revision {}", self.revision);
             let Ok(response) = self.receive() else {
                 self.stream = None;
-                self.index = self.index + 1;
+                self.index += 1;
                 thread::sleep(RETRY_DELAY);
                 continue;
             };
