@@ -3,34 +3,13 @@
 #
 #   KONTIKI_BIN=target/debug/kontiki tests/guides/disaster-recovery.sh
 #
-# The three hosts are directories, and their addresses are in a network namespace of the script's own. Shell functions
-# stand in for systemctl and rsync. Every code block of the guide must be run, and must print what the guide shows.
-set -euo pipefail
-if [ "${1:-}" != --isolated ]; then
-  KONTIKI_BIN=$(realpath "$KONTIKI_BIN") exec timeout --signal=KILL 600 \
-    unshare --map-root-user --net --pid --mount-proc --fork --kill-child bash "$0" --isolated
-fi
-root=$(cd "$(dirname "$0")/../.." && pwd)
-mkdir -p "$root/target/tmp"
-scratch=$(mktemp -d "$root/target/tmp/recovery-guide.XXXXXX")
-trap 'echo "FAILED; the files are in $scratch"' EXIT
-ip link set lo up
-ip address add 10.0.0.0/24 dev lo
-unset "${!ETCD@}"
+# Shell functions stand in for systemctl and rsync. Every code block of the guide must be run.
+source "$(dirname "$0")/lib.sh"
 export ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
 hosts=(m1 m2 m3)
 all_members=m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380
+read_page disaster-recovery
 
-# Block N of the guide becomes the file N.sh, and the output that it shows becomes N.out.
-mkdir "$scratch/blocks"
-awk -v blocks="$scratch/blocks" '
-  { sub(/^   /, "") }
-  /^```/ { kind = substr($0, 4); number += (kind != ""); next }
-  kind == "sh" || (kind == "console" && sub(/^\$ /, "")) { print >(blocks "/" number ".sh"); next }
-  kind == "console" && $0 != "..." { print >(blocks "/" number ".out") }
-' "$root/docs/guides/disaster-recovery.md"
-
-kontiki() { "$KONTIKI_BIN" "$@"; }
 # `follow` has put the directory of the local host into both paths, also into the one that begins with `m1:`.
 rsync() { [ "$host" = m1 ] || cp -a "${@/#"m1:$scratch/$host"/$scratch/m1}"; }
 systemctl() {
@@ -39,39 +18,23 @@ systemctl() {
       (set -a && . "$scratch/$host/settings" && exec "$KONTIKI_BIN") &>>"$scratch/$host/log" &
       echo $! >"$scratch/$host/pid"
       ;;
-    stop | disable) end_member "$host" TERM ;;
+    stop | disable) end_process "$host" TERM ;;
   esac
-}
-
-end_member() { # HOST SIGNAL
-  local pid
-  pid=$(cat "$scratch/$1/pid")
-  kill "-$2" "$pid" 2>/dev/null || true
-  while kill -0 "$pid" 2>/dev/null; do sleep 0.05; done
 }
 
 # Runs the block that contains TEXT on HOST, and keeps its output in $scratch/HOST/output. EDIT is a sed script for
 # what the reader must fill in.
 follow() { # HOST TEXT [EDIT]
-  local host=$1 block commands
-  block=$(grep -lF -- "$2" "$scratch"/blocks/*.sh)
-  commands=$(sed -e "s#/var/lib/kontiki#$scratch/$host#g; s#/etc/default/kontiki#$scratch/$host/settings#" \
-    -e "s#/mnt/backups/kontiki#$scratch/backup#; ${3:-}" "$block")
+  local host=$1 commands
+  commands=$(block disaster-recovery "$2" |
+    sed -e "s#/var/lib/kontiki#$scratch/$host#g; s#/etc/default/kontiki#$scratch/$host/settings#" \
+      -e "s#/mnt/backups/kontiki#$scratch/backup#; ${3:-}")
   echo "$host: $2"
   cd "$scratch/$host"
   eval "$commands" >"$scratch/$host/output"
   cat "$scratch/$host/output"
-  touch "$block.done"
 }
 
-# Checks that the last command on HOST has printed the lines that the guide shows for TEXT, apart from their numbers.
-check_output() { # HOST TEXT
-  local block
-  block=$(grep -lF -- "$2" "$scratch"/blocks/*.sh)
-  ! grep -vxFf <(sed -E 's/\w*[0-9]\w*/0/g' "$scratch/$1/output") <(sed -E 's/\w*[0-9]\w*/0/g' "${block%.sh}.out")
-}
-
-eventually() { until "$@" &>/dev/null; do sleep 0.2; done; }
 is_healthy() { kontiki status; }
 has_keys() { [ "$(kontiki get /app/ --prefix --keys-only "${@:2}" | grep -c /app/)" = "$1" ]; }
 write_keys() { for key in $(seq "$1" "$2"); do eventually kontiki put "/app/$key" "value $key" "${@:3}"; done; }
@@ -87,7 +50,7 @@ configure() { # HOST
   if [ "$1" = m2 ]; then echo "ETCD_WAL_DIR=$scratch/m2/wal" >>"$scratch/m2/settings"; fi
 }
 
-wipe() { end_member "$1" KILL && rm -rf "${scratch:?}/$1"/{data,wal}; }
+wipe() { end_process "$1" KILL && rm -rf "${scratch:?}/$1"/{data,wal}; }
 
 # The three steps of "Restore the cluster".
 summarize() {
@@ -141,7 +104,7 @@ follow admin 'kontiki undo' 's/$/ --yes/'
 has_keys 10
 
 echo '--- One member loses its identity file, and had been started with only itself in its list.'
-end_member m3 KILL
+end_process m3 KILL
 rm "$scratch/m3/data/member/identity"
 echo ETCD_INITIAL_CLUSTER=m3=http://10.0.0.3:2380 >>"$scratch/m3/settings"
 follow m3 before-repair
@@ -151,12 +114,12 @@ configure m3
 
 echo '--- Only a lagging member and a current backup survive.'
 eventually backup_has "$(revision)"
-end_member m1 KILL
+end_process m1 KILL
 write_keys 11 20
 earlier_revision=$(revision)
 write_keys 21 30
 eventually backup_has "$(revision)"
-end_member admin KILL
+end_process admin KILL
 wipe m2
 wipe m3
 summarize
@@ -173,8 +136,8 @@ echo $! >"$scratch/admin/pid"
 write_keys 31 32
 seen_revision=$(revision)
 eventually backup_has "$seen_revision"
-end_member admin KILL
-end_member m3 TERM
+end_process admin KILL
+end_process m3 TERM
 restore_is_refused m3 'has already been restored'
 # Only the backup knows the revision of the wiped members.
 for host in "${hosts[@]}"; do wipe "$host"; done
@@ -186,7 +149,7 @@ has_keys 20
 
 echo '--- Two wiped members have founded an empty cluster.'
 write_keys 21 25
-end_member m1 KILL
+end_process m1 KILL
 wipe m2
 wipe m3
 for host in m2 m3; do systemctl start; done
@@ -205,7 +168,7 @@ echo '--- Two members have lost their WAL.'
 # The next disaster damages one of these values on each host.
 for host in "${hosts[@]}"; do kontiki put "/app/$host" "marked value $host"; done
 for host in "${hosts[@]}"; do eventually has_keys 28 --endpoints="10.0.0.${host#m}:2379"; done
-for host in "${hosts[@]}"; do end_member "$host" KILL; done
+for host in "${hosts[@]}"; do end_process "$host" KILL; done
 rm -r "$scratch"/m1/data/member/log "$scratch"/m2/wal/*.walseg
 summarize
 plan_without_backup
@@ -220,7 +183,7 @@ has_keys 28
 
 echo '--- Each member has a different damaged block.'
 for host in "${hosts[@]}"; do
-  end_member "$host" KILL
+  end_process "$host" KILL
   damage "$(grep -lF 'marked value' "$scratch/$host"/data/member/history/*)" "marked value $host"
 done
 summarize
@@ -231,7 +194,7 @@ restore
 has_keys "$most_keys"
 
 echo '--- One host is gone, and a first plan has been written without the summaries.'
-end_member m3 KILL
+end_process m3 KILL
 hosts=(m1 m2)
 export ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379
 summarize
@@ -244,10 +207,4 @@ has_keys "$most_keys"
 # The data from before each restore is still there.
 kontiki utl verify "$scratch/m1/data/member/before-restore.1" 2>&1 | grep -E '^Keys: +25$'
 
-for block in "$scratch"/blocks/*.sh; do
-  [ -e "$block.done" ] || { echo "this block of the guide was not run:" && cat "$block" && exit 1; }
-done
-for host in "${hosts[@]}"; do end_member "$host" KILL; done
-trap - EXIT
-rm -r "$scratch"
-echo 'The commands of the recovery guide work.'
+finish disaster-recovery

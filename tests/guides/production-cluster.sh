@@ -1,0 +1,59 @@
+# Sets up the three members of docs/guides/production.md, for the tests of that page and of those that build on it.
+# Source it after lib.sh.
+
+members=(m1 m2 m3)
+
+# Rewrites the paths in a block for HOST. All hosts share one directory of certificates, and a directory replaces S3.
+localize() { # HOST
+  sed -e "s#/etc/default/#$scratch/$1/#; s#/etc/kontiki#$scratch/pki#g; s#s3://backups/kontiki#$scratch/backups#"
+}
+
+# Runs the block of PAGE that contains TEXT on HOST, and keeps its output in $scratch/HOST/output.
+follow() { # HOST PAGE TEXT
+  local host=$1 commands
+  commands=$(block "$2" "$3" | localize "$host")
+  echo "$host: $3"
+  cd "$scratch/$host"
+  eval "$commands" >"$scratch/$host/output"
+  cat "$scratch/$host/output"
+}
+
+# Stands in for systemd on $host. It starts a service as the units in deploy/host do.
+systemctl() {
+  local service=${*: -1}
+  (
+    unset "${!ETCD@}"
+    set -a && . "$scratch/$host/$service"
+    # shellcheck disable=SC2086 # systemd splits the flags too.
+    case $service in
+      kontiki) ETCD_DATA_DIR=$scratch/$host/data exec "$KONTIKI_BIN" ;;
+      kontiki-backup) exec "$KONTIKI_BIN" backup run $KONTIKI_BACKUP_FLAGS ;;
+    esac
+  ) &>>"$scratch/$host/log" &
+  echo $! >"$scratch/$host/pid"
+}
+
+start_member() { follow "$1" production '--no-block kontiki'; }
+
+is_ready() { curl --silent --fail "http://10.0.0.${1#m}:2381/readyz"; }
+
+# Follows the first four steps of the checklist. Afterwards, this shell has the variables for clients.
+create_cluster() {
+  local member text
+  read_page security
+  read_page production
+  mkdir "$scratch"/{pki,admin}
+  follow pki security 'issue m1' 2>"$scratch/pki/log"
+  for member in "${members[@]}"; do
+    mkdir "$scratch/$member"
+    for text in ETCD_NAME ETCD_AUTO_COMPACTION ETCD_QUOTA; do block production "$text"; done |
+      sed -E "/,/! { s/m1/$member/; s/10\.0\.0\.1/10.0.0.${member#m}/ }" | localize "$member" >"$scratch/$member/kontiki"
+    start_member "$member"
+  done
+  for member in "${members[@]}"; do eventually is_ready "$member"; done
+  eval "$(block production 'kontiki status' | grep ^export | localize admin)"
+  eventually kontiki status
+  follow admin production 'kontiki status'
+  has_shown_output production 'kontiki status' "$scratch/admin/output"
+  for member in "${members[@]}"; do follow "$member" production ETCD_INITIAL_CLUSTER_STATE; done
+}
