@@ -241,7 +241,7 @@ function showMembers(report) {
 
   const leader = members.find(member => member.id === raft.leader_id);
   $('#lag-note').hidden = raft.leader_id === report.member_id;
-  const advice = leader ? [' See ', pageLink(leader, `the status page of ${leader.name}`), '.'] : [];
+  const advice = leader ? [' See ', pageLink(leader, element('span', 'word', `the status page of ${leader.name}`)), '.'] : [];
   update($('#lag-note'), 'Only the leader knows how far behind each member is, and whether it is active.', ...advice);
 }
 

@@ -51,11 +51,11 @@ export function phrases(...parts) {
 }
 
 /**
- * Returns `text` as children of an element. A line can break only at a space or after a slash, and not at the hyphens of
- * a name, unless the name alone is longer than the line.
+ * Returns `text` as children of an element. A line can break at a space or between the parts of a path. A name such as
+ * `kube-apiserver` or `grpc-go/1.72.1` stays whole, unless it alone is longer than the line.
  */
 export function words(text) {
-  const pieces = text.split(/(\s)|(?<=\/)(?!\/)/).filter(Boolean);
+  const pieces = text.split(/(\s)|(?<=\/)(?![/\d])/).filter(Boolean);
   return pieces.map(piece => /\s/.test(piece) ? piece : element('span', 'word', piece));
 }
 
