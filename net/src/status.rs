@@ -215,7 +215,7 @@ pub struct StoreReport {
     pub in_use_bytes: u64,
     /// The storage quota, or `None` if there is none.
     pub quota_bytes: Option<i64>,
-    /// Whether the store is growing towards its quota because nobody compacts it. Version 0.1.0 does not report it.
+    /// Whether the store is growing towards its quota for lack of compaction. Version 0.1.0 does not report it.
     pub needs_compaction: bool,
 }
 

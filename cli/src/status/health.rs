@@ -367,8 +367,8 @@ impl Survey {
         problems
     }
 
-    /// Returns the warning that nobody compacts the cluster, which is still healthy. Once the quota is reached, that
-    /// problem takes its place.
+    /// Returns the warning that the history is not being compacted. It does not make the cluster unhealthy. Once the
+    /// quota is reached, that problem takes its place.
     pub(super) fn compaction_warning(&self) -> Option<&'static str> {
         let is_full = self.members.iter().any(MemberReport::is_above_quota)
             || self.alarms().iter().any(|alarm| alarm.kind == "NOSPACE");

@@ -77,11 +77,14 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
         }
     });
     let (survey, mut problems) = match surveyed {
-        Err(error) if suggests_lost_quorum(&error) => {
-            note(wrap(&format!("error: {error}\n{}", Advice::StartOrRestore)));
+        Ok(surveyed) => surveyed,
+        Err(error) => {
+            note(wrap(&format!("error: {error}")));
+            if suggests_lost_quorum(&error) {
+                note(Advice::StartOrRestore);
+            }
             return Ok(ExitCode::FAILURE);
         }
-        result => result?,
     };
     problems.extend(survey.problems());
     let printed = match args.output.format {

@@ -45,7 +45,7 @@ pub(crate) struct Survey {
     pub(crate) fall: Option<RevisionFall>,
     /// Whether no member has listed the cluster, so that `members` has only those at the given endpoints.
     pub(crate) lacks_member_list: bool,
-    /// Whether a member has reported that its store is growing towards the quota because nobody compacts it.
+    /// Whether a member has reported that its store is growing towards the quota because it is not being compacted.
     pub(crate) needs_compaction: bool,
 }
 

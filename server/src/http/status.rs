@@ -77,7 +77,7 @@ impl StatusSource {
         *self.tls_reload_errors.lock().unwrap_or_else(PoisonError::into_inner) = errors;
     }
 
-    /// Records whether the member warns that nobody compacts its history.
+    /// Records whether the member warns that its history is not being compacted.
     pub(crate) fn set_needs_compaction(&self, needs_compaction: bool) {
         self.needs_compaction.store(needs_compaction, Ordering::Relaxed);
     }

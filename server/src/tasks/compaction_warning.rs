@@ -1,4 +1,4 @@
-//! Warns that nobody compacts the history, well before the store reaches its quota and raises the NOSPACE alarm.
+//! Warns that the history is not being compacted, well before the store reaches its quota and raises the NOSPACE alarm.
 //!
 //! As in etcd, automatic compaction is off by default. That is right for Kubernetes, whose API server compacts every
 //! five minutes, so a missing flag is no reason to warn. A member warns if all of the following are true:
@@ -21,7 +21,7 @@ use crate::context::ThreadContext;
 use crate::http::StatusSource;
 use crate::telemetry::rate_limit::LogRateLimiter;
 
-/// The time for which a compaction shows that somebody compacts the cluster. It covers an hourly schedule.
+/// The time for which one compaction counts as evidence of regular ones. It covers an hourly schedule.
 const RECENT_COMPACTION: Duration = Duration::from_secs(2 * 3600);
 
 /// The latest compaction that this process has seen.

@@ -1,6 +1,6 @@
 //! Components that run on the replica thread beside its event loop.
 //!
-//! - `compaction_warning` warns that nobody compacts the history.
+//! - `compaction_warning` warns that the history is not being compacted.
 //! - `free_space` reports the free disk space to the replica.
 //! - `maintenance` runs the automatic compactions that `auto_compaction` schedules.
 //! - `monitor` derives log messages and the status value from the replica's state.

@@ -1,4 +1,4 @@
-//! Checks the warning of the log and of `status` about a cluster that nobody compacts.
+//! Checks the warning of the log and of `status` about a cluster that is never compacted.
 
 use anyhow::Result;
 
@@ -25,7 +25,7 @@ fn history_that_fills_half_of_the_quota_is_reported_until_it_is_compacted() -> R
     let status = shell.kontiki("status")?.succeeds().mentions(FLAG);
     status.require(|status| status.stdout.lines().all(|line| line.len() <= 80), "fit 80 columns");
 
-    // This compaction frees nothing, but it shows that somebody compacts.
+    // This compaction frees nothing, but it suggests that a client compacts regularly.
     expect_ok(client.compact(2, false))?;
     shell.kontiki_until("status", |status| status.has_succeeded() && !status.contains(FLAG))
 }
