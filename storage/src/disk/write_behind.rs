@@ -1,23 +1,26 @@
-//! Performs cached writes on another thread, so that a restore or an import can prepare the next ones meanwhile.
+//! Writes a new store on another thread, so that a restore or an import can prepare the next writes meanwhile.
 //!
-//! A cached write promises nothing until its file is synced, so it can be reported as complete while it waits in a
-//! queue. Every other operation waits for the queue, and so the disk sees all operations in their original order.
+//! Two kinds of operation are reported as complete while they wait in a queue. A cached write promises nothing until its
+//! file is synced. The creation and the sync of a history segment promise nothing until the index refers to that segment.
+//! Every other operation, including each sync of the index, waits for the queue. The disk therefore sees all operations
+//! in their original order.
 //!
-//! If a queued write fails, all later operations fail with its error, and none of them reaches the disk. A sync thus
-//! never succeeds after a lost write. This suits only callers that give up at the first error.
+//! If a queued operation fails, all later ones fail with its error, and none of them reaches the disk. A store is thus
+//! never committed after a lost write. This suits only callers that build a new store and give up at the first error.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
 use super::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
 
-/// The number of queued writes at which the caller waits. A write of the history has about 1 MiB.
+/// The number of queued operations at which the caller waits. A write of the history has about 1 MiB.
 const QUEUED_WRITES_MAX: usize = 16;
 
 /// Work for the thread. An error ends the thread.
 type Job = Box<dyn FnOnce(&mut dyn Disk) -> Result<(), DiskError> + Send>;
 
-/// A [`Disk`] whose [`Durability::Cached`] writes return before they have been performed.
+/// A [`Disk`] on which [`Durability::Cached`] writes, and the creation and the sync of history segments, return before
+/// they have been performed.
 ///
 /// Dropping it waits for the queued writes, so the caller can then remove the files.
 #[derive(Debug)]
@@ -80,11 +83,20 @@ impl Disk for WriteBehindDisk {
     }
 
     fn run(&mut self, op: Op) -> Outcome {
-        if matches!(op, Op::Write { durability: Durability::Cached, .. }) {
+        if can_be_queued(&op) {
             self.submit(Box::new(|disk| disk.run(op).map(drop)))?;
             return Ok(Output::Done);
         }
         self.call(|disk| disk.run(op))
+    }
+}
+
+/// Returns whether `op` may be reported as complete before it has been performed.
+fn can_be_queued(op: &Op) -> bool {
+    match op {
+        Op::Write { durability, .. } => *durability == Durability::Cached,
+        Op::Create { file, .. } | Op::Sync { file } => matches!(file, FileName::History(_)),
+        Op::Read { .. } | Op::Map { .. } | Op::Rename { .. } | Op::Remove { .. } => false,
     }
 }
 
@@ -127,8 +139,12 @@ mod tests {
         Op::Write { file: FILE, offset, data: vec![1].into(), durability }
     }
 
-    fn cached_writes() -> Vec<Op> {
-        (0..3 * QUEUED_WRITES_MAX as u64).map(|offset| write(offset, Durability::Cached)).collect()
+    /// Returns the operations that fill one segment, all of which are queued.
+    fn segment_ops() -> Vec<Op> {
+        let mut ops = vec![Op::Create { file: FILE, len: 0 }];
+        ops.extend((0..3 * QUEUED_WRITES_MAX as u64).map(|offset| write(offset, Durability::Cached)));
+        ops.push(Op::Sync { file: FILE });
+        ops
     }
 
     #[test]
@@ -136,29 +152,29 @@ mod tests {
         let (trace, performed) = channel();
         let failing = write(0, Durability::Synced);
         let mut disk = WriteBehindDisk::start(TracedDisk { trace, failing: failing.clone() }).unwrap();
-        for last in [failing.clone(), Op::Sync { file: FILE }] {
-            let ops = [cached_writes(), vec![last]].concat();
+        for last in [failing.clone(), Op::Sync { file: FileName::Index }] {
+            let ops = [segment_ops(), vec![last]].concat();
             for op in &ops {
                 assert_eq!(disk.run(op.clone()).is_err(), *op == failing);
             }
             assert_eq!(performed.try_iter().collect::<Vec<_>>(), ops);
         }
-        for op in cached_writes() {
+        for op in segment_ops() {
             disk.run(op).unwrap();
         }
         drop(disk);
-        assert_eq!(performed.try_iter().collect::<Vec<_>>(), cached_writes());
+        assert_eq!(performed.try_iter().collect::<Vec<_>>(), segment_ops());
     }
 
     #[test]
-    fn nothing_follows_a_failed_write_and_the_sync_reports_it() {
-        for (position, failing) in cached_writes().into_iter().enumerate() {
+    fn nothing_follows_a_failed_operation_and_the_sync_of_the_index_reports_it() {
+        for (position, failing) in segment_ops().into_iter().enumerate() {
             let (trace, performed) = channel();
             let mut disk = WriteBehindDisk::start(TracedDisk { trace, failing }).unwrap();
-            for op in cached_writes() {
+            for op in segment_ops() {
                 let _ = disk.run(op);
             }
-            assert!(disk.run(Op::Sync { file: FILE }).unwrap_err().is_full());
+            assert!(disk.run(Op::Sync { file: FileName::Index }).unwrap_err().is_full());
             assert!(disk.list().unwrap_err().is_full());
             assert_eq!(performed.try_iter().count(), position + 1);
         }
