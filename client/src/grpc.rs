@@ -448,7 +448,7 @@ mod tests {
     /// Responds to the first call with `count` small messages, each as soon as it is ready, and to others with none.
     fn send_one_by_one(mut socket: std::net::TcpStream, count: usize) -> std::io::Result<()> {
         let now = std::time::Instant::now();
-        let mut http = net::h2::Connection::new(net::h2::Config::default(), now);
+        let mut http = net::h2::Http2Connection::new(net::h2::Config::default(), now);
         let (mut message, mut input, mut buffer) = (Vec::new(), Vec::new(), [0; 1024]);
         let response = RangeResponse { count: -1, ..Default::default() };
         net::grpc::frame::put(&mut message, false, |out| out.extend(response.encode_to_vec()));

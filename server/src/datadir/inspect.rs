@@ -144,13 +144,13 @@ fn find_layout(member: &Path, wal_dir: Option<&Path>) -> Result<Layout, DataDirE
 }
 
 /// Returns true for a name of the form `SEQUENCE-INDEX.wal`.
-pub(super) fn is_etcd_segment(name: &str) -> bool {
+pub(crate) fn is_etcd_segment(name: &str) -> bool {
     let numbers = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
     numbers.is_some_and(|(sequence, index)| sequence.len() == 16 && index.len() == 16)
 }
 
 /// Returns true for a name that etcd uses in its WAL directory.
-pub(super) fn is_etcd_wal_file(name: &str) -> bool {
+pub(crate) fn is_etcd_wal_file(name: &str) -> bool {
     is_etcd_segment(name.strip_suffix(".broken").unwrap_or(name)) || ["0.tmp", "1.tmp"].contains(&name)
 }
 
@@ -187,7 +187,7 @@ fn holds_no_data(member: &Path, name: &str) -> bool {
 
 /// Checks that a new member may use the directory `wal`: it holds no segment, or only those of an
 /// interrupted first start, import or rollback in `member`.
-pub(super) fn check_wal_is_unused(member: &Path, wal: &Path) -> Result<(), DataDirError> {
+pub(crate) fn check_wal_is_unused(member: &Path, wal: &Path) -> Result<(), DataDirError> {
     let is_own = wal == wal_path(member, None) || !stamp::read(member)?.is_disjoint(&stamp::read(wal)?);
     let is_interrupted = member.join(IDENTITY_NEW).exists() || is_changing_servers(member);
     if has_wal(wal)? && !(is_own && is_interrupted) {

@@ -25,7 +25,7 @@
 mod error;
 pub(crate) mod guard;
 mod identity;
-mod inspect;
+pub(crate) mod inspect;
 pub(crate) mod lock;
 mod restoring;
 pub(crate) mod stamp;

@@ -1,7 +1,7 @@
 //! The server's dealings with the operating system as a process: its signals, its service manager, and its own
 //! re-execution.
 //!
-//! These modules know nothing of the member that the process runs. [`lifecycle`](crate::lifecycle) decides when each
+//! No module in this folder depends on the member. [`lifecycle`](crate::lifecycle) decides when each
 //! of them is used.
 
 pub(crate) mod bus_error;
