@@ -14,7 +14,7 @@
 //! follow a deposed leader whose uncommitted entries were replaced long ago. The member therefore only stops
 //! acknowledging that leader's entries, and reports a divergence when the leader has committed its entry too.
 //!
-//! `docs/internals/raft.md` lists the divergences that terms and indexes do not show.
+//! `docs/reference/damage.md` lists the divergences that terms and indexes do not show.
 
 use std::collections::BTreeMap;
 

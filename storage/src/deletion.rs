@@ -2,8 +2,8 @@
 //! user data.
 //!
 //! Every function that can destroy data takes the [`Evidence`] that the data is no longer the last good copy,
-//! and checks that this kind of evidence can apply to the file. `cargo xtask tidy` rejects deletions anywhere else,
-//! and `docs/internals/deletion.md` lists the callers.
+//! so that each caller must name it. `cargo xtask tidy` rejects deletions anywhere else, and
+//! `docs/internals/deletion.md` lists the main ones.
 
 use std::path::Path;
 use std::{fs, io};

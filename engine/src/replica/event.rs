@@ -184,7 +184,7 @@ pub enum Fatal {
 
 /// The advice for the operator of a cluster in which no majority is sound. It is the end of a sentence.
 pub const RESTORE_ADVICE: &str = "follow \"Restore the cluster\" in the disaster recovery guide: stop all members, \
-    compare them and your backups with `kontiki utl verify`, and restore the newest on every host";
+    and let `kontiki recover` compare them with your backups and restore the newest data on every host";
 
 /// The advice for the operator of a member whose log has diverged.
 pub(super) const DIVERGED_ADVICE: &str = "That happens if the other members were put back to older copies of their \

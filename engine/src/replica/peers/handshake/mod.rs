@@ -2,7 +2,7 @@
 //!
 //! Both ends of a connection send their [`PeerState`] in the handshake, and each checks the other's with
 //! [`PeersHandle::check`] before it reads or sends any message. The check compares the foundings and the versions
-//! of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
+//! of the two members. `docs/internals/cluster-identity.md` gives the reasons for the rules.
 //!
 //! Members that disagree about their IDs never exchange messages, but one of them may learn from the other's
 //! [`Listing`] that it has lost its data.
