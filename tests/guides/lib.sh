@@ -20,7 +20,15 @@ ip address add 10.0.0.0/24 dev lo
 unset "${!ETCD@}" {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 
 kontiki() { "$KONTIKI_BIN" "$@"; }
-eventually() { until "$@" &>/dev/null; do sleep 0.2; done; }
+
+# Repeats a command until it succeeds. The limit only keeps a broken run from hanging.
+eventually() { # COMMAND...
+  local deadline=$((SECONDS + 300))
+  until "$@" &>"$scratch/attempt"; do
+    ((SECONDS < deadline)) || { echo "$* did not succeed: $(cat "$scratch/attempt")" >&2 && exit 1; }
+    sleep 0.2
+  done
+}
 
 # Splits docs/guides/PAGE.md. Its code block N becomes the file N.in, and the output that the block shows becomes N.out.
 read_page() { # PAGE
@@ -58,7 +66,7 @@ end_process() { # HOST SIGNAL
   local pid
   pid=$(cat "$scratch/$1/pid")
   kill "-$2" "$pid" 2>/dev/null || true
-  while kill -0 "$pid" 2>/dev/null; do sleep 0.05; done
+  while kill -0 "$pid" 2>/dev/null; do sleep 0.05; done 2>/dev/null
 }
 
 # Fails unless the test has used every block of PAGE.

@@ -32,8 +32,9 @@ start_node() { # HOST
   mkdir "$scratch/$1"
   block patroni etcd3: | localize_node "$1" | sed "s/db1/$1/; s/10\.0\.0\.11/10.0.0.1${1#db}/" >"$scratch/$1/patroni.yml"
   command=$(block patroni 'patroni /etc' | localize_node "$1")
-  # PostgreSQL refuses to run as root.
-  HOME=$scratch/$1 unshare --map-user=65534 --map-group=65534 bash -c "$command" &>"$scratch/$1/log" &
+  # Each server needs its own directory for sockets, and refuses to run as root.
+  HOME=$scratch/$1 unshare --mount sh -c 'mount -t tmpfs none /run && mkdir /run/postgresql && exec "$@"' sh \
+    unshare --map-user=65534 --map-group=65534 bash -c "$command" &>"$scratch/$1/log" &
 }
 
 # Runs the block that contains TEXT on db1.
@@ -43,6 +44,10 @@ follow_on_node() { # TEXT
   echo "db1: $1"
   eval "$commands" >"$scratch/db1/output"
   cat "$scratch/db1/output"
+}
+
+lists_both_nodes() {
+  follow_on_node 'patronictl list' && has_shown_output patroni 'patronictl list' "$scratch/db1/output"
 }
 
 sql() { # HOST STATEMENT
@@ -72,15 +77,11 @@ follow admin patroni 'role add patroni'
 follow pki patroni 'openssl req'
 
 echo '--- Two nodes form a cluster.'
-# PostgreSQL keeps its sockets here.
-mount -t tmpfs none /run/postgresql
 start_node db1
 eventually sql db1 'CREATE TABLE orders ()'
 start_node db2
-eventually is_streaming db2
-follow_on_node 'patronictl list'
-follow admin patroni 'etcdctl get'
-has_shown_output patroni 'etcdctl get' "$scratch/admin/output"
+eventually lists_both_nodes
+await_shown_output admin patroni 'etcdctl get'
 follow_on_node switchover
 eventually is_streaming db1
 check_primary 1

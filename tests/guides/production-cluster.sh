@@ -18,6 +18,14 @@ follow() { # HOST PAGE TEXT
   cat "$scratch/$host/output"
 }
 
+prints_shown_output() { follow "$@" && has_shown_output "$2" "$3" "$scratch/$1/output"; }
+
+# Repeats a block until it prints what the page shows.
+await_shown_output() { # HOST PAGE TEXT
+  eventually prints_shown_output "$@"
+  cat "$scratch/attempt"
+}
+
 # Stands in for systemd on $host. It starts a service as the units in deploy/host do.
 systemctl() {
   local service=${*: -1}
@@ -35,8 +43,6 @@ systemctl() {
 
 start_member() { follow "$1" production '--no-block kontiki'; }
 
-is_ready() { curl --silent --fail "http://10.0.0.${1#m}:2381/readyz"; }
-
 # Follows the first four steps of the checklist. Afterwards, this shell has the variables for clients.
 create_cluster() {
   local member text
@@ -46,14 +52,12 @@ create_cluster() {
   follow pki security 'issue m1' 2>"$scratch/pki/log"
   for member in "${members[@]}"; do
     mkdir "$scratch/$member"
+    # A peer must connect from an address in its certificate, and all members' certificates have this one.
+    ip route add local "10.0.0.${member#m}" dev lo src 127.0.0.1
     for text in ETCD_NAME ETCD_AUTO_COMPACTION ETCD_QUOTA; do block production "$text"; done |
       sed -E "/,/! { s/m1/$member/; s/10\.0\.0\.1/10.0.0.${member#m}/ }" | localize "$member" >"$scratch/$member/kontiki"
     start_member "$member"
   done
-  for member in "${members[@]}"; do eventually is_ready "$member"; done
-  eval "$(block production 'kontiki status' | grep ^export | localize admin)"
-  eventually kontiki status
-  follow admin production 'kontiki status'
-  has_shown_output production 'kontiki status' "$scratch/admin/output"
+  await_shown_output admin production 'kontiki status'
   for member in "${members[@]}"; do follow "$member" production ETCD_INITIAL_CLUSTER_STATE; done
 }

@@ -8,7 +8,7 @@ source "$(dirname "$0")/lib.sh"
 source "$root/tests/guides/production-cluster.sh"
 
 fail() { echo "$1" >&2 && exit 1; }
-has_metric() { curl --silent --fail "http://$1:2381/metrics" | grep -E "^$2\$"; }
+has_backed_up() { kontiki history "$1" --from "$scratch/backups" | grep create; }
 get() { curl --silent --show-error --fail --cacert "$ETCDCTL_CACERT" "$@"; }
 get_as_root() { get --cert "$ETCDCTL_CERT" --key "$ETCDCTL_KEY" "$@"; }
 
@@ -17,23 +17,22 @@ create_cluster
 echo '--- A client needs a certificate, and that certificate does not open the peer port.'
 get_as_root https://10.0.0.1:2379/version && echo
 ! get https://10.0.0.1:2379/version || fail "the client port needs no certificate"
-get --cert "$scratch/pki/m2.crt" --key "$scratch/pki/m2.key" --interface 10.0.0.2 https://10.0.0.1:2380/version && echo
+get --cert "$scratch/pki/m2.crt" --key "$scratch/pki/m2.key" https://10.0.0.1:2380/version && echo
 ! get_as_root https://10.0.0.1:2380/version || fail "the peer port accepts a client"
 
 echo '--- The members have the retention and the quota.'
-get_as_root https://10.0.0.1:2379/status/config
+config=$(get_as_root https://10.0.0.1:2379/status/config)
+grep -oF '"name":"auto-compaction-retention","value":"1h"' <<<"$config"
+grep -oF '"name":"quota-backend-bytes","value":"8589934592"' <<<"$config"
 
 echo '--- The backup saves a write, and Prometheus could scrape everything.'
 mkdir "$scratch/backup"
 block production KONTIKI_BACKUP_FLAGS | localize backup >"$scratch/backup/kontiki-backup"
 follow backup production '--now kontiki-backup'
-kontiki put /app/key value --command-timeout 60s
-eventually has_metric 10.0.0.4 'kontiki_backup_revision 2'
-eventually has_metric 10.0.0.4 'kontiki_backup_unverified 0'
-for text in 'backup verify' /metrics; do
-  follow admin production "$text"
-  has_shown_output production "$text" "$scratch/admin/output"
-done
+eventually kontiki put /app/key value
+eventually has_backed_up /app/key
+await_shown_output admin production 'backup verify'
+await_shown_output admin production /metrics
 
 echo '--- Members that have lost their data do not found an empty cluster.'
 for member in "${members[@]}"; do
@@ -43,7 +42,7 @@ done
 for member in "${members[@]}"; do start_member "$member"; done
 for member in "${members[@]}"; do
   ! wait "$(cat "$scratch/$member/pid")" || fail "$member has not failed"
-  tail -n 1 "$scratch/$member/log"
+  grep -F 'cannot fetch cluster info' "$scratch/$member/log"
 done
 
 finish production
