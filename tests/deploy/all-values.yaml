@@ -44,4 +44,5 @@ restore:
 monitoring:
   enabled: true
   labels: {release: prometheus}
+  runbookBaseUrl: https://git.example.com/kontiki/blob/main/
   dashboard: true

@@ -81,8 +81,10 @@ check_manifests() {
   validate
   validate --values tests/deploy/all-values.yaml
   grep -qF '3 * 95400' "$scratch/rendered" || fail "the snapshot alert does not follow backup.snapshotInterval"
+  bash tests/deploy/runbook-urls.sh "$scratch/rendered"
   validate --set members=1 --set-json 'networkPolicy={"enabled": true, "clientsFrom": [], "metricsFrom": []}'
   validate --set tls.source=certManager,monitoring.enabled=true
+  ! grep runbook_url "$scratch/rendered" || fail "the alerts have links without monitoring.runbookBaseUrl"
   validate --set=tls.source=existingSecrets --set=tls.existingSecrets.{server=a,peer=b,client=c}
   validate --values tests/deploy/all-values.yaml --set=restore.{running=true,token=a,time=2026-01-31T12:00:00Z}
   mkdir -p "$scratch/parent/charts"
@@ -106,6 +108,7 @@ only one of restore.revision|restore.running=true,restore.token=a,restore.revisi
 exactly one of auth.rootPassword|auth.enabled=true
 unless auth.enabled|auth.rootPassword=a
 digest|image.digest=latest
+runbookBaseUrl|monitoring.runbookBaseUrl=git.example.com
 END
 }
 

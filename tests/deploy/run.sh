@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Checks the files with which Kontiki is released and deployed.
 #
-#   run.sh [dependencies] [workflows] [alerts] [chart]      default: all of them
+#   run.sh [dependencies] [workflows] [units] [alerts] [chart]      default: all of them
 #
 # dependencies  checks the licences, bans and sources of all crates against deny.toml.
 # workflows     checks the files in .github/workflows.
-# alerts        runs the unit tests of the alert rules.
+# units         checks the systemd units with systemd-analyze. tests/kubeadm starts them.
+# alerts        runs the unit tests of the alert rules, and the command of the monitoring guide that adds links to them.
 # chart         validates the Helm chart, runs its pods and tries the dashboard's queries; see chart.sh.
 #
 # The server under test is $KONTIKI_BIN, by default target/debug/kontiki. The first run of `chart` builds
@@ -13,6 +14,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD
+scratch=$(mktemp -d)
+trap 'rm -r "$scratch"' EXIT
 
 declare -A packages=(
   [actionlint]="conda-forge's actionlint"
@@ -26,6 +29,7 @@ declare -A packages=(
   [openssl]="Debian's openssl"
   [prometheus]="Debian's prometheus"
   [promtool]="Debian's promtool, or prometheus before Debian 13"
+  [systemd-analyze]="Debian's systemd"
 )
 
 need() { # TOOL...
@@ -46,10 +50,26 @@ check_workflows() {
   actionlint .github/workflows/*.yml
 }
 
+check_units() {
+  need systemd-analyze
+  local unit findings
+  for unit in deploy/host/*.service; do
+    # The program must exist, but is not run.
+    sed 's|^ExecStart=/usr/local/bin/kontiki|ExecStart=/bin/true|' "$unit" >"$scratch/${unit##*/}"
+  done
+  # An unknown setting is only a warning, so any output counts as a failure.
+  findings=$(systemd-analyze verify --man=no "$scratch"/*.service 2>&1) && [ -z "$findings" ] ||
+    { echo "$findings" >&2; exit 1; }
+}
+
 check_alerts() {
   need promtool
   promtool check rules deploy/helm/kontiki/monitoring/alerts.yaml
   promtool test rules tests/deploy/alerts.yaml
+  cp deploy/helm/kontiki/monitoring/alerts.yaml "$scratch"
+  grep '^sed .*runbook_url' docs/guides/monitoring.md | (cd "$scratch" && bash -e)
+  promtool check rules "$scratch/alerts.yaml"
+  bash tests/deploy/runbook-urls.sh "$scratch/alerts.yaml"
 }
 
 check_chart() {
@@ -65,7 +85,7 @@ check_chart() {
   PATH=$bin:$bin/etcd37:$PATH "${isolate[@]}" bash tests/deploy/chart.sh "$(realpath "$server")" "$apiserver"
 }
 
-[ $# -gt 0 ] || set -- dependencies workflows alerts chart
+[ $# -gt 0 ] || set -- dependencies workflows units alerts chart
 for check in "$@"; do
   declare -F "check_$check" >/dev/null || { echo "there is no check named $check; see the top of $0" >&2; exit 2; }
   "check_$check"

@@ -161,5 +161,9 @@ monitoring:
   enabled: false
   # The labels by which your Prometheus selects those resources.
   labels: {}
+  # The URL under which a browser shows the root of Kontiki's repository, such as
+  # https://git.example.com/kontiki/blob/main. With it, each alert has a runbook_url. Without it, each has the
+  # annotation runbook, which is a path in the repository.
+  runbookBaseUrl: ""
   # Creates a ConfigMap with the label grafana_dashboard, which Grafana's sidecar loads.
   dashboard: false

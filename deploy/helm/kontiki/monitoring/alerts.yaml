@@ -2,6 +2,7 @@
 # process in the job "kontiki-backup". The Helm chart replaces these names with those of its own jobs.
 #
 # Each runbook annotation is a section of the documentation, relative to the root of Kontiki's repository.
+# docs/guides/monitoring.md shows how to turn them into runbook_url annotations, which a pager can open.
 groups:
   - name: kontiki
     rules:

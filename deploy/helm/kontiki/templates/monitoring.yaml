@@ -31,7 +31,10 @@ spec:
 {{- $seconds = add $seconds (mul (atoi (regexFind "[0-9]+" .)) $unit) }}
 {{- end }}
 {{- $overdue := printf "3 * %d" (max 3600 $seconds) }}
-{{- $rules := .Files.Get "monitoring/alerts.yaml" | replace "job=\"kontiki" $job | replace "3 * 3600" $overdue | fromYaml }}
+{{- $rules := .Files.Get "monitoring/alerts.yaml" | replace "job=\"kontiki" $job | replace "3 * 3600" $overdue }}
+{{- with .Values.monitoring.runbookBaseUrl }}
+{{- $rules = replace "runbook: " (printf "runbook_url: %s/" (trimSuffix "/" .)) $rules }}
+{{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -42,7 +45,7 @@ metadata:
     {{- end }}
 spec:
   groups:
-    {{- range $rules.groups }}
+    {{- range (fromYaml $rules).groups }}
     {{- if or $.Values.backup.enabled (ne .name "kontiki-backup") }}
     {{- list . | toYaml | nindent 4 }}
     {{- end }}
