@@ -14,7 +14,7 @@ fail() { echo "check.sh: $*" >&2; exit 1; }
 
 if [ $# -eq 1 ]; then
   [ "$(id -u)" -eq 0 ] || fail "the installation of the package needs root. Run the check with sudo."
-  for tool in dpkg-deb:dpkg ip:iproute2 lintian:lintian skopeo:skopeo umoci:umoci; do
+  for tool in dpkg-deb:dpkg ip:iproute2 lintian:lintian skopeo:skopeo systemd-analyze:systemd umoci:umoci; do
     command -v "${tool%:*}" >/dev/null || fail "${tool%:*} is missing. Install it with \`apt-get install ${tool#*:}\`."
   done
   (cd "$dist" && sha256sum --check --strict SHA256SUMS)
@@ -118,6 +118,9 @@ install_and_purge() { # PACKAGE
     dpkg --install /run/kontiki.deb
     grep -q "# edited" /etc/default/kontiki
     test ! -e /etc/systemd/system/multi-user.target.wants/kontiki.service
+    test ! -e /etc/systemd/system/multi-user.target.wants/kontiki-backup.service
+    test "$(stat -c %a /etc/default/kontiki-backup)" = 600
+    systemd-analyze verify --man=no kontiki.service kontiki-backup.service
     install -d -m 0700 -o kontiki -g kontiki /var/lib/kontiki' >/dev/null || fail "the installation failed"
   server=(chroot --userspec kontiki:kontiki host /usr/bin/kontiki --data-dir /var/lib/kontiki/data)
   put_restart_get "the installed $arch package"

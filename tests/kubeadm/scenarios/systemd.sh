@@ -1,4 +1,5 @@
 # Follows docs/guides/install.md for the Debian package and for the tarball, and switches from Debian's etcd.service.
+# With both formats, it also runs the backup as a service.
 source "$LAB_REPOSITORY/tests/kubeadm/lib/scenario.sh"
 
 etcdctl() { on "$1" etcdctl --dial-timeout 60s --command-timeout 60s "${@:2}"; }
@@ -24,6 +25,33 @@ check_service() { # NODE FORMAT
   check "$2: a stop counts as a success" prints success property "$1" Result
 }
 
+backup_property() { on "$1" systemctl show --value --property "$2" kontiki-backup; }
+follow_backup_guide() { GUIDE=backup-restore.md follow_guide "$1" 'Run a backup' "$2"; }
+has_backed_up() { # NODE KEY
+  local history
+  history=$(on "$1" kontiki history "$2" --from /mnt/backups/kontiki) && [[ $history == *create* ]]
+}
+
+# Starts the installed backup beside a running server, and takes it through a wrong setting, a crash and a stop.
+check_backup() { # NODE FORMAT
+  check "$2: the backup is not enabled" prints disabled backup_property "$1" UnitFileState
+  on "$1" systemctl start kontiki-backup || true
+  check "$2: the backup is not restarted without a target" eventually prints failed backup_property "$1" ActiveState
+
+  shell_on "$1" "echo 'KONTIKI_BACKUP_FLAGS=\"--to /mnt/backups/kontiki\"' >>/etc/default/kontiki-backup"
+  require "$2: the guide's commands allow the target" follow_backup_guide "$1" 1
+  require "$2: the guide's command starts the backup" follow_backup_guide "$1" 2
+  eventually on "$1" kontiki backup verify --from /mnt/backups/kontiki
+  etcdctl "$1" put first 1
+  check "$2: the backup saves a write" eventually has_backed_up "$1" first
+
+  on "$1" systemctl kill --signal KILL kontiki-backup
+  etcdctl "$1" put second 2
+  check "$2: systemd restarts the backup after SIGKILL" eventually has_backed_up "$1" second
+  on "$1" systemctl stop kontiki-backup
+  check "$2: a stop of the backup counts as a success" prints success backup_property "$1" Result
+}
+
 install_tarball() { # NODE
   shell_on "$1" "
     cd /var/tmp
@@ -31,7 +59,8 @@ install_tarball() { # NODE
     install -m 0755 kontiki /usr/local/bin/
     useradd --system --user-group --no-create-home --shell /usr/sbin/nologin kontiki
     install -m 0644 -D kontiki.env /etc/default/kontiki
-    install -m 0644 kontiki.service /etc/systemd/system/
+    install -m 0600 kontiki-backup.env /etc/default/kontiki-backup
+    install -m 0644 kontiki.service kontiki-backup.service /etc/systemd/system/
     systemctl daemon-reload"
 }
 
@@ -41,18 +70,24 @@ check "package: the installation does not start the service" prints inactive pro
 check_service cp1 package
 
 on cp1 systemctl start kontiki
+check_backup cp1 package
+on cp1 systemctl start kontiki-backup
 pid=$(property cp1 MainPID)
 check "package: dpkg installs it again" install_package cp1
 check "package: that does not restart the server" prints "$pid" property cp1 MainPID
 check "package: dpkg purges it" on cp1 dpkg --purge kontiki
-check "package: the purge stops the server" has_no_process cp1 kontiki
+check "package: the purge stops the server and the backup" has_no_process cp1 kontiki
 check "package: the purge disables the service" \
   on cp1 test ! -L /etc/systemd/system/multi-user.target.wants/kontiki.service
+check "package: the purge disables the backup" \
+  on cp1 test ! -L /etc/systemd/system/multi-user.target.wants/kontiki-backup.service
 check "package: the purge keeps the data" on cp1 test -d /var/lib/kontiki/data/member
 
 start_node cp2
 require "tarball: the commands of the guide install it" install_tarball cp2
 check_service cp2 tarball
+on cp2 systemctl start kontiki
+check_backup cp2 tarball
 
 # Prints the commands that the service has logged when it refused to start.
 advice() { on "$1" journalctl --unit kontiki --output cat | sed -n '/^ *systemctl stop kontiki/,/systemctl enable/p'; }
