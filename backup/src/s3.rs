@@ -3,6 +3,7 @@
 //! The settings are checked first so that a mistake gets a clear message. `target` makes the requests.
 
 use std::ffi::OsString;
+use std::fs;
 
 use hyper::Uri;
 use object_store::ClientConfigKey;
@@ -68,6 +69,11 @@ fn unmet_requirement(key: Key, value: &str) -> Option<&'static str> {
         Key::ContainerCredentialsRelativeUri => {
             (value.starts_with('/') && is_url(&format!("http://localhost{value}")), "the path of a URL")
         }
+        // A file that cannot be read is reported by the first request.
+        Key::ContainerAuthorizationTokenFile => (
+            fs::read(value).unwrap_or_default().iter().all(|byte| matches!(byte, b' '..=b'~')),
+            "the path of a file that contains only printable ASCII characters",
+        ),
         Key::Region | Key::DefaultRegion => (is_name(value), "the name of a region, such as eu-west-1"),
         Key::AccessKeyId | Key::Token => {
             (value.bytes().all(|byte| byte.is_ascii_graphic()), "one word of printable ASCII characters")
@@ -147,6 +153,17 @@ mod tests {
 
     fn with(name: &str, value: &str) -> Result<AmazonS3Builder, SettingError> {
         configure("backups", "", [(name.into(), value.into())])
+    }
+
+    #[test]
+    fn token_file_of_a_container_must_be_printable() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let is_accepted = |token: &str| {
+            fs::write(file.path(), token).unwrap();
+            with("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file.path().to_str().unwrap()).is_ok()
+        };
+        assert!(is_accepted("Basic example"));
+        assert!(!is_accepted("exämple"));
     }
 
     #[test]
