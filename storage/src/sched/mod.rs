@@ -147,9 +147,11 @@ impl Scheduler {
                 // more this class gets, so that a saturated thread does not starve it.
                 let earned = u128::from(share.units_per_ms) * elapsed.as_micros() / 1000;
                 // A fixed share would let the queue grow until it holds nearly all clients. A turn for every
-                // call spreads the delay of an overloaded thread over all kinds of requests.
-                let turns = waiting_calls as u128 * u128::from(QUANTUM);
-                earned.max(turns).clamp(share.min.into(), share.max.into()) as u32
+                // call spreads the delay of an overloaded thread over all kinds of requests. Under light
+                // load, a lone writer would wait for all those turns at each of its steps.
+                let turns = if self.load == WriteLoad::Light { 0 } else { waiting_calls as u128 };
+                let turn_units = turns * u128::from(QUANTUM);
+                earned.max(turn_units).clamp(share.min.into(), share.max.into()) as u32
             } else {
                 share.min
             };

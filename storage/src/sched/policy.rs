@@ -144,7 +144,8 @@ pub struct Share {
     /// The rate that the class is guaranteed while it has a backlog, as far as `max` allows.
     pub units_per_ms: u32,
     /// Whether the rate is also a limit. If so, the class skips iterations and lets the thread sleep.
-    /// Otherwise it gets at least `min` in every iteration, and one [`QUANTUM`] for each waiting call.
+    /// Otherwise it gets at least `min` in every iteration. Unless the load is light, it also gets one
+    /// [`QUANTUM`] for each waiting call.
     pub is_limited: bool,
 }
 
@@ -170,11 +171,11 @@ impl Policy {
     #[rustfmt::skip]
     pub const DEFAULT: Policy = Policy {
         shares: [
-            // Idle                          Light                         Heavy
-            [at_least(5000, 16384, 65536), at_least(0, 4096, 4096),   at_least(5000, 16384, 65536)], // Foreground
-            [at_least(3000, 4096, 16384),  at_least(0, 1024, 1024),   at_least(5000, 4096, 65536)],  // Bulk
-            [at_least(0, 8192, 8192),      limited(2500, 1024, 1024), at_least(0, 8192, 8192)],      // Recovery
-            [at_least(2500, 2048, 8192),   limited(2500, 1024, 1024), limited(2500, 1024, 16384)],   // Maintenance
+            // Idle                        Light                       Heavy
+            [at_least(5000, 16384, 65536), at_least(0, 4096, 4096),    at_least(5000, 16384, 65536)], // Foreground
+            [at_least(3000, 4096, 16384),  at_least(2500, 1024, 4096), at_least(5000, 4096, 65536)],  // Bulk
+            [at_least(0, 8192, 8192),      limited(2500, 1024, 1024),  at_least(0, 8192, 8192)],      // Recovery
+            [at_least(2500, 2048, 8192),   limited(2500, 1024, 1024),  limited(2500, 1024, 16384)],   // Maintenance
         ],
         assist_max: 32768,
     };

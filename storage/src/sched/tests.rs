@@ -195,6 +195,15 @@ fn every_waiting_call_gets_a_turn_up_to_the_maximum_of_its_class() {
     assert_eq!(scheduler.grant(Task::Stream), Budget(1024), "a lone writer is still protected");
 }
 
+/// Reclaim makes the iterations this long after the compaction of a large store, however few the writes are.
+#[test]
+fn bulk_work_keeps_a_quarter_of_long_iterations_under_light_load() {
+    for micros in [400, 700, 1200] {
+        let shares = run(Policy::DEFAULT, &[Task::Stream], Duration::from_micros(micros), |_| 1);
+        assert!((24..=26).contains(&shares[0]), "{shares:?} at {micros} us");
+    }
+}
+
 #[test]
 fn bulk_work_keeps_half_of_a_saturated_thread_however_long_the_iterations_are() {
     for millis in [1, 2, 5] {
