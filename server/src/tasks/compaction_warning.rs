@@ -5,7 +5,8 @@
 //!
 //! - It has no automatic compaction, and has seen no compaction for [`RECENT_COMPACTION`].
 //! - Its store takes at least half of the quota.
-//! - A compaction would help, because more than a fifth of the stored versions are old ones.
+//! - A compaction would help, because more than a fifth of the stored versions are old ones. From three quarters
+//!   of the quota, any old version counts, because a few large ones can take most of the space.
 //!
 //! The member logs the warning and publishes it in its status report, from which `kontiki status` and the status page
 //! take it. `maintenance` drives the check.
@@ -59,6 +60,11 @@ fn has_many_old_versions(versions: u64, keys: u64) -> bool {
     versions.saturating_sub(keys) > versions / 5
 }
 
+/// Returns whether a store that has some old versions takes at least three quarters of its quota, which is positive.
+fn is_nearly_full_with_old_versions(size_bytes: u64, quota_bytes: i64, versions: u64, keys: u64) -> bool {
+    size_bytes >= quota_bytes as u64 / 4 * 3 && versions > keys
+}
+
 /// The warning of a member that has no automatic compaction.
 pub(super) struct CompactionWarning {
     status: Arc<StatusSource>,
@@ -94,7 +100,9 @@ impl CompactionWarning {
         }
         let chunks = store.history().records().chunks();
         let versions = chunks.map(|chunk| u64::from(chunk.records - chunk.obsolete)).sum();
-        let needs_compaction = has_many_old_versions(versions, store.published_root().live);
+        let keys = store.published_root().live;
+        let needs_compaction = has_many_old_versions(versions, keys)
+            || is_nearly_full_with_old_versions(size_bytes, quota_bytes, versions, keys);
         self.status.set_needs_compaction(needs_compaction);
         if needs_compaction {
             context.log.warn(
@@ -150,6 +158,13 @@ mod tests {
         assert!(is_half_full(1001, 1000));
         assert!(!is_half_full(500, 0));
         assert!(!is_half_full(500, -1));
+    }
+
+    #[test]
+    fn few_old_versions_count_from_three_quarters_of_the_quota() {
+        assert!(!is_nearly_full_with_old_versions(749, 1000, 1030, 1000));
+        assert!(is_nearly_full_with_old_versions(750, 1000, 1030, 1000));
+        assert!(!is_nearly_full_with_old_versions(990, 1000, 1000, 1000));
     }
 
     #[test]
