@@ -69,8 +69,11 @@ pub enum Error {
 
 /// Describes an error of the store builder, whose own messages refer to a Raft snapshot.
 fn store_error_message(error: &install::Error) -> String {
+    const DISK_FULL: &str = "cannot write the restored data: the disk is full";
     match error {
-        install::Error::DiskFull => "cannot write the restored data: the disk is full".to_owned(),
+        install::Error::DiskFull => DISK_FULL.to_owned(),
+        // The failure of a queued write is reported by whichever operation comes next.
+        install::Error::Disk(error) if error.is_full() => DISK_FULL.to_owned(),
         install::Error::Corrupt(reason) => read::Error::Corrupt(reason.clone()).to_string(),
         error => error.to_string(),
     }
