@@ -192,6 +192,8 @@ fn every_waiting_call_gets_a_turn_up_to_the_maximum_of_its_class() {
     scheduler.set_waiting_calls(Task::Stream, 999);
     scheduler.set_pending_writes(1);
     scheduler.begin(now + AVERAGE_DURATION, 1);
+    scheduler.set_waiting_calls(Task::Stream, 999);
+    scheduler.begin(now + AVERAGE_DURATION + SHORT, 1);
     assert_eq!(scheduler.grant(Task::Stream), Budget(1024), "a lone writer is still protected");
 }
 
