@@ -31,9 +31,10 @@ impl fmt::Display for Advice {
             ),
             Advice::StartOrRestore => write!(
                 f,
-                "First start the members that are only stopped. If no majority can run with its\n\
-                 data, the cluster cannot recover by itself, and waiting does not help. In that\n\
-                 case, {RESTORE}"
+                "First start the members that are only stopped. If a majority is running, check\n\
+                 the network and the certificates between their peer URLs, and read their logs.\n\
+                 If no majority can run with its data, the cluster cannot recover by itself, and\n\
+                 waiting does not help. In that case,\n{RESTORE}"
             ),
             Advice::Restore => write!(
                 f,

@@ -42,7 +42,8 @@ impl Alarm {
             "NOSPACE" => {
                 "\nThe cluster rejects writes. If a disk is full, free space on it. If the quota is reached, delete keys \
                  or compact the history (`etcdctl compaction`, then `etcdctl defrag`), or raise \
-                 --quota-backend-bytes. Then run `etcdctl alarm disarm`."
+                 --quota-backend-bytes. Then run `etcdctl alarm disarm`. If nothing compacts the history regularly, set \
+                 --auto-compaction-retention."
             }
             "CORRUPT" => {
                 "\nFollow \"Repair a member\" in the recovery guide, then run `etcdctl alarm disarm`."
