@@ -243,7 +243,7 @@ fn assist_is_bounded_and_takes_nothing_from_other_maintenance() {
 fn overrun_of_a_grant_is_visible() {
     let mut scheduler = Scheduler::new(Policy::DEFAULT);
     scheduler.begin(Instant::now(), 1);
-    scheduler.charge(Task::Scan, 1025);
+    scheduler.charge(Task::Scan, 4097);
     assert!(scheduler.used(Class::Bulk) > scheduler.used_max(Class::Bulk));
-    assert_eq!([scheduler.take_work(Class::Bulk), scheduler.take_work(Class::Bulk)], [1025, 0]);
+    assert_eq!([scheduler.take_work(Class::Bulk), scheduler.take_work(Class::Bulk)], [4097, 0]);
 }
