@@ -248,8 +248,14 @@ impl Site {
         members.iter().for_each(|host| self.stop(*host));
         let exports = members.iter().filter_map(|host| self.export(*host, true).ok());
         let (unranked, ranked): (Vec<_>, Vec<_>) = exports.partition(|backup| backup.last_entry.term == 0);
-        let best = ranked.into_iter().max_by_key(|backup| (backup.last_entry.term, backup.last_entry.index));
-        let newest = unranked.into_iter().chain(best).max_by_key(|backup| backup.contents.revision);
+        // As in `kontiki recover`, an intact store wins against a salvaged one that is equally new.
+        let best = ranked
+            .into_iter()
+            .max_by_key(|backup| (backup.last_entry.term, backup.last_entry.index, !backup.is_salvaged));
+        let newest = unranked
+            .into_iter()
+            .chain(best)
+            .max_by_key(|backup| (backup.contents.revision, !backup.is_salvaged));
         let newest = newest.ok_or("no member can be exported")?;
         let known = self.foundings.of(founding);
         newest

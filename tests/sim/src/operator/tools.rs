@@ -33,6 +33,8 @@ pub(super) struct Backup {
     /// The keys that the export has listed as lost or unconfirmed, or `None` if it has reported a loss of
     /// unknown keys.
     pub doubtful_keys: Option<Vec<u8>>,
+    /// Whether the export had to salvage a damaged index or history.
+    pub is_salvaged: bool,
     /// The number of entries at the end that the export has reported as possibly uncommitted.
     uncommitted_entries: u64,
 }
@@ -118,6 +120,7 @@ impl Site {
         let exported = exported.map_err(|error| format!("host {host} cannot be exported: {error}"))?;
         let versions = with_database(&file, read_versions)?;
         let contents = Contents { revision: exported.revision.0, versions };
+        let is_salvaged = exported.salvaged.is_some();
         let loss = exported.salvaged.unwrap_or_default();
         let is_vague = loss.is_checkpoint_lost || loss.is_replay_uncertain || loss.unnamed_keys > 0;
         let listed = loss.lost_keys.keys().chain(&loss.unconfirmed_keys).flatten().copied().collect();
@@ -127,6 +130,7 @@ impl Site {
             last_entry: exported.last_entry.unwrap_or_default(),
             contents,
             doubtful_keys,
+            is_salvaged,
             uncommitted_entries: exported.uncommitted_entries,
         })
     }

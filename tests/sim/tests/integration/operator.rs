@@ -50,6 +50,11 @@ fn cluster_heals_if_only_the_member_that_is_still_damaged_gets_its_index_back() 
 }
 
 #[test]
+fn intact_member_is_restored_if_a_salvaged_one_has_the_same_log() {
+    operator::run(20_834_000_872).unwrap();
+}
+
+#[test]
 fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
     let fates: Vec<Fate> =
         (0..20).flat_map(|seed| old_copies::run(seed, &mut Trace::default()).unwrap()).collect();
