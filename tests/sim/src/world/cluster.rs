@@ -251,8 +251,9 @@ impl World {
                     && process.replica.writes().pending_count() == 0
             })
         };
+        // A member that was rolled back may have the whole log, and still repairs itself once it learns of that.
         let members = self.cluster_nodes();
-        members.iter().all(|node| agrees(&self.nodes[*node]))
+        members.iter().all(|node| agrees(&self.nodes[*node]) && !self.consensus.has_hidden_loss(*node))
     }
 
     /// Waits for the cluster to converge and then verifies the store of every member. Call this in a recovery

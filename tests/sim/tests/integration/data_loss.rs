@@ -128,3 +128,9 @@ fn recovery_scenario_passes_with_every_fault() {
         recovery::run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
+
+/// In this seed, nothing is written between the copy of a disk and the end of the fault phase.
+#[test]
+fn member_that_is_rolled_back_with_its_whole_log_serves_after_its_repair() {
+    cluster::run_with_disk_faults(20_834_000_075).unwrap();
+}
