@@ -71,7 +71,7 @@ fn unmet_requirement(key: Key, value: &str) -> Option<&'static str> {
         }
         // A file that cannot be read is reported by the first request.
         Key::ContainerAuthorizationTokenFile => (
-            fs::read(value).unwrap_or_default().iter().all(|byte| matches!(byte, b' '..=b'~')),
+            is_printable_ascii(&fs::read(value).unwrap_or_default()),
             "the path of a file that contains only printable ASCII characters",
         ),
         Key::Region | Key::DefaultRegion => (is_name(value), "the name of a region, such as eu-west-1"),
@@ -79,11 +79,15 @@ fn unmet_requirement(key: Key, value: &str) -> Option<&'static str> {
             (value.bytes().all(|byte| byte.is_ascii_graphic()), "one word of printable ASCII characters")
         }
         Key::Client(ClientConfigKey::DefaultContentType) => {
-            (value.bytes().all(|byte| matches!(byte, b' '..=b'~')), "a media type")
+            (is_printable_ascii(value.as_bytes()), "a media type")
         }
         _ => return None,
     };
     (!is_valid).then_some(expected)
+}
+
+fn is_printable_ascii(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
 fn is_url(text: &str) -> bool {
