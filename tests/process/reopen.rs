@@ -216,6 +216,37 @@ fn follower_restarts_if_its_address_space_is_limited() -> Result<()> {
     resume_until_logged(&mut cluster, follower, "installed a Raft snapshot", 1)
 }
 
+/// The reopened store counts from zero. Its metric must not stand still until it has reached the earlier total.
+#[test]
+fn metric_of_reads_keeps_rising_after_a_snapshot() -> Result<()> {
+    let scratch = Scratch::new("reopen")?;
+    let (mut cluster, leader, follower) = start_cluster(&scratch, &[])?;
+    let address = cluster.clients()[follower];
+    let mut writer = Client::open(cluster.clients()[leader])?;
+    for read_count in [100, 1] {
+        let installed = count_lines(process(&mut cluster, follower), REOPENED);
+        pause_until_disconnected(&mut cluster, follower, &mut writer)?;
+        let revisions = write_past_the_log(&mut writer)?;
+        resume_until_logged(&mut cluster, follower, REOPENED, installed + 1)?;
+        let bytes_before = store_read_bytes(address)?;
+        for &revision in &revisions[..read_count] {
+            let request = pb::RangeRequest { revision, ..get("filler") };
+            assert_eventually("the follower does not serve again", || {
+                Ok(Client::open(address).and_then(|mut client| expect_ok(client.range(&request))).is_ok())
+            })?;
+        }
+        assert_eventually("the reads were not counted", || Ok(store_read_bytes(address)? > bytes_before))?;
+    }
+    Ok(())
+}
+
+/// Returns the bytes that the member has read from its history, for any purpose.
+fn store_read_bytes(address: SocketAddr) -> Result<f64> {
+    let metrics = http_get(address, "/metrics")?;
+    let series = metrics.lines().filter(|line| line.starts_with("kontiki_store_read_bytes_total{"));
+    Ok(series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
+}
+
 /// Returns a request for the lock with a new lease, which outlasts the test even on a slow machine.
 fn contender(client: &mut Client) -> Result<LockRequest> {
     let grant = pb::LeaseGrantRequest { id: 0, ttl: 3600 };

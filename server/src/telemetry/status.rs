@@ -107,6 +107,8 @@ impl ReplicaStatus {
         self.read_indexes_failed += earlier.read_indexes_failed;
         self.put_bytes += earlier.put_bytes;
         self.compacted_keys += earlier.compacted_keys;
+        self.scrub.verified_bytes += earlier.scrub.verified_bytes;
+        self.read_bytes += earlier.read_bytes;
         self.leases_granted += earlier.leases_granted;
         self.leases_revoked += earlier.leases_revoked;
         self.leases_renewed += earlier.leases_renewed;

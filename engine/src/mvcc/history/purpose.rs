@@ -2,6 +2,8 @@
 //!
 //! The counts only feed metrics. A load that several readers wait for is counted for the first of them.
 
+use std::ops::AddAssign;
+
 use crate::mvcc::CacheMiss;
 
 /// The kind of work that needs a load.
@@ -60,5 +62,13 @@ impl ReadBytes {
 
     pub(super) fn add(&mut self, purpose: ReadPurpose, bytes: usize) {
         self.0[purpose as usize] += bytes as u64;
+    }
+}
+
+impl AddAssign for ReadBytes {
+    fn add_assign(&mut self, other: ReadBytes) {
+        for (total, bytes) in self.0.iter_mut().zip(other.0) {
+            *total += bytes;
+        }
     }
 }

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The delay before a read is repeated that failed for a reason other than damage.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The progress of the scrub since the process started.
+/// The progress of the scrub since the replica was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubStatus {
     /// The number of bytes that all passes have verified.
