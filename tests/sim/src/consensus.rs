@@ -43,6 +43,8 @@ pub struct ConsensusChecker {
     /// The term of each committed entry, from index 1 on. The term is 0 if the entry had already been
     /// compacted when its commit was observed.
     committed: Vec<Term>,
+    /// For each term, the highest commit index that a node has had while it was in that term.
+    commit_in_term: BTreeMap<Term, LogIndex>,
     /// The number of initial members. The log entries up to this index add them to the cluster.
     pub initial_member_count: u64,
     /// For each node, the latest term in which it acknowledged entries, and the highest index that it
@@ -350,17 +352,17 @@ impl ConsensusChecker {
             }
             _ => {}
         }
-        // A node that was paused may win an election for a term that is older than the newest committed
-        // entries.
-        let before = self.committed.partition_point(|committed| *committed < term);
-        if (raft.last_index().0 as usize) < before {
+        // A node that was paused may win an election after the leader of a later term has committed entries. It
+        // need not have those, even if they were created in a term before its own (Raft thesis, section 3.6.2).
+        let before = self.commit_in_term.range(..=term).map(|(_, commit)| commit.0).max().unwrap_or(0);
+        if raft.last_index().0 < before {
             return Err(format!(
                 "node {node} became leader in term {term} with last index {}, but {before} \
                  entries are committed",
                 raft.last_index()
             ));
         }
-        for index in raft.first_index().0..=before as u64 {
+        for index in raft.first_index().0..=before {
             self.check_entry_term(node, raft, LogIndex(index))?;
         }
         Ok(())
@@ -369,6 +371,8 @@ impl ConsensusChecker {
     /// Records newly committed entries, and checks that the node's entry at its commit index is the same as
     /// on other nodes.
     fn record_commit(&mut self, node: usize, raft: &Raft) -> Result<(), String> {
+        let highest = self.commit_in_term.entry(raft.term()).or_default();
+        *highest = raft.commit_index().max(*highest);
         let commit = raft.commit_index().0;
         for index in self.committed.len() as u64 + 1..=commit {
             self.committed.push(raft.term_at(LogIndex(index)).unwrap_or_default());
