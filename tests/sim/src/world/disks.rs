@@ -148,11 +148,14 @@ impl World {
         self.consensus.on_damage(node);
     }
 
-    /// Returns whether any node that is still in service has corrupt files, or was wiped or rolled back.
+    /// Returns whether any node that is still in service has corrupt files, was wiped or rolled back, or has not
+    /// verified its repair yet.
     pub fn has_corrupt_node(&self) -> bool {
         self.data_loss.has_victim()
             || self.nodes.iter().filter(|node| !node.decommissioned).any(|node| {
-                node.disk_state.corruption != Corruption::None || node.store_damage != StoreDamage::None
+                node.disk_state.corruption != Corruption::None
+                    || node.store_damage != StoreDamage::None
+                    || node.disk.content(FileName::UnverifiedRepair).is_some()
             })
     }
 
