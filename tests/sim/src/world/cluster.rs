@@ -240,6 +240,7 @@ impl World {
                     && raft.last_index() == leader.last_index()
                     && process.replica.published().index == leader.last_index().0
                     && !raft.is_recovering()
+                    && process.disk_postponed_until <= self.now
                     && process.replica.health().condition().stuck().is_none()
                     && process.threads.iter().all(|thread| !thread.refuses_calls(&process.replica))
                     && !process.replica.mode().is_quarantined()

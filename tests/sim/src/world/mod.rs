@@ -154,6 +154,8 @@ struct Process {
     checkpoint_job: Option<CheckpointJob>,
     /// Whether [`World::block_wal`] keeps the WAL's operations from reaching the disk.
     is_wal_blocked: bool,
+    /// The latest time to which a stall or a pause has postponed a disk operation. A repair does not bring it forward.
+    disk_postponed_until: Duration,
     /// The number of reads from the WAL into which a fault was injected.
     damaged_wal_reads: u64,
     /// For each client, the call that it is waiting for on this process.
@@ -427,6 +429,7 @@ impl World {
             password_job: None,
             checkpoint_job: None,
             is_wal_blocked: false,
+            disk_postponed_until: Duration::ZERO,
             damaged_wal_reads: 0,
             clients: vec![None; self.settings.clients],
             calls: BTreeSet::new(),
@@ -574,6 +577,10 @@ impl World {
         let is_postponed = until > self.now;
         if is_postponed {
             self.schedule(until - self.now, event);
+            if let Event::Process(_, ProcessEvent::Disk(_)) = event {
+                let latest = &mut self.process().disk_postponed_until;
+                *latest = until.max(*latest);
+            }
         }
         is_postponed
     }

@@ -174,3 +174,15 @@ fn snapshot_transfer_restarts_when_the_receiver_restarts() {
     }
     assert!(restarted_transfers > 5, "only {restarted_transfers} of 50 runs restarted a transfer");
 }
+
+/// In this seed, a read that stalled in the fault phase is still pending when the members have the same log.
+#[test]
+fn member_is_inspected_only_after_its_stalled_operations() {
+    cluster::run_with_disk_faults(20_852_000_075).unwrap();
+}
+
+/// In this seed, a candidate of term 3 is paused while the leader of term 4 commits entries of term 2.
+#[test]
+fn late_winner_of_an_election_may_lack_entries_that_a_later_term_has_committed() {
+    cluster::run_with_disk_faults(20_847_000_028).unwrap();
+}
