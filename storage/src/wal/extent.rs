@@ -6,6 +6,7 @@
 //! A truncation leaves the replaced entries on the disk, so the WAL can hold several entries with the same
 //! index. The one that was written last is in the Raft log. An extent therefore supplies only the entries
 //! before the first one of the next extent, and within an extent a later entry replaces an earlier one.
+//! The blocks that recovery has ignored, because they follow a snapshot that was never installed, are in no extent.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -133,23 +134,17 @@ impl ExtentRead {
     pub fn decode(&self, data: &Bytes) -> Result<Vec<Entry>, DamagedBlock> {
         let BlockRun { segment, offset, len, mut number, .. } = self.blocks;
         let (mut entries, mut at) = (Vec::<Entry>::new(), 0);
-        'blocks: while (at as u64) < len {
+        while (at as u64) < len {
             let damaged = DamagedBlock { file: FileName::Wal(segment), offset: offset + at as u64 };
             let (frames, block_len) = self.decode_block(data, at, number).ok_or(damaged)?;
             for frame in frames {
-                match frame {
-                    Frame::Entry(entry) => {
-                        let is_replaced = |earlier: &mut Entry| {
-                            seeded!(ReadReplacedEntries, return false);
-                            earlier.index >= entry.index
-                        };
-                        while entries.pop_if(is_replaced).is_some() {}
-                        entries.push(entry);
-                    }
-                    // The snapshot was never installed, so recovery has ignored the rest of the segment.
-                    Frame::SnapshotMark(_) => break 'blocks,
-                    _ => {}
-                }
+                let Frame::Entry(entry) = frame else { continue };
+                let is_replaced = |earlier: &mut Entry| {
+                    seeded!(ReadReplacedEntries, return false);
+                    earlier.index >= entry.index
+                };
+                while entries.pop_if(is_replaced).is_some() {}
+                entries.push(entry);
             }
             at += block_len;
             number += 1;

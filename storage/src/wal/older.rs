@@ -70,7 +70,7 @@ impl OlderBlocks {
                             term = term.or(Some(last.term));
                         }
                     }
-                    // An extent supplies no entry that follows a mark.
+                    // The entries that follow a mark may never have been in the Raft log.
                     Frame::SnapshotMark(_) => return (Vec::new(), Vec::new()),
                     Frame::ConfState(_) | Frame::Seal => {}
                 }

@@ -273,7 +273,13 @@ pub(super) fn recover_with_policy(
             Body::Skipped => {
                 replay_header(disk, block, applied_block == Some(block.header.number), &mut replay)?
             }
-            Body::Verified | Body::Loaded(_) => blocks.push(replay_block(disk, block, &mut replay)?),
+            Body::Verified | Body::Loaded(_) => {
+                let replayed_block = replay_block(disk, block, &mut replay)?;
+                // A snapshot mark begins a block, so a block is ignored either entirely or not at all.
+                if !replay.is_ignoring() {
+                    blocks.push(replayed_block);
+                }
+            }
         }
         // After an ignored snapshot mark or a gap, a commit index may refer to entries that have replaced these.
         if !replay.is_ignoring() {

@@ -10,7 +10,7 @@ use raft::MemberId;
 use storage::disk::mem::{Fault, MemDisk};
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::pcg::Pcg;
-use storage::disk::{Disk, FileName};
+use storage::disk::{Disk, FileName, Output};
 use storage::wal::inspect::{self, CheckResult};
 use storage::wal::layout::{HEADER_BYTES, Header};
 use storage::wal::recover::{RecoverError, RecoveryStatus, Voters};
@@ -623,6 +623,25 @@ fn snapshot_mark_takes_effect_only_if_the_checkpoint_has_reached_it() {
     let ignored = recover(EntryId { index: 2, term: 1 });
     assert_eq!(ignored.last(), EntryId { index: 3, term: 1 });
     assert_eq!(ignored.warnings.len(), 1, "{:?}", ignored.warnings);
+}
+
+#[test]
+fn followers_get_the_entries_after_a_snapshot_mark_only_if_it_has_taken_effect() {
+    let mut world = World::new(DSYNC, 9);
+    world.push_entries(&[10; 60]);
+    let mark = EntryId { index: 50, term: 4 };
+    world.writer.push_snapshot_mark(100, mark);
+    world.writer.push_entries(101, &[Entry { term: 4, index: 51, kind: 0, data: "after".into() }]);
+    write_all(&mut world.writer, &mut world.disk);
+    for applied in [mark, EntryId { index: 2, term: 1 }] {
+        let mut disk = world.disk.clone();
+        let recovered = recover(&mut disk, IDENTITY, applied, Voters::Multiple).unwrap();
+        let writer = open(&mut disk, &recovered, config(DSYNC), 77).unwrap();
+        let read = writer.read_entries(51..=51).expect("the entry is in the WAL");
+        let Ok(Output::Data(data)) = disk.run(read.op()) else { panic!("cannot {}", read.op()) };
+        let found: Vec<EntryId> = read.decode(&data).unwrap().iter().map(Entry::id).collect();
+        assert_eq!(found, [EntryId { index: 51, term: applied.term }]);
+    }
 }
 
 /// Regression test: entries after the mark used to be treated as part of the old Raft log, or prevented the
