@@ -105,7 +105,7 @@ impl Replica {
     ///
     /// Panics if `token` does not belong to an operation that [`Replica::poll_work`] returned.
     pub fn on_disk(&mut self, token: Token, outcome: Outcome) -> Result<(), Fatal> {
-        self.health.on_disk(token.owner, &outcome, &self.shared);
+        self.health.on_disk(token, &outcome, &self.shared);
         let SharedState { raft, log, store, loader, markers, snapshot_receiver, outbox, next_tick, .. } =
             &mut self.shared;
         match token.owner {

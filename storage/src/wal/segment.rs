@@ -228,6 +228,11 @@ impl SegmentAllocator {
         self.is_manifest_due && !self.is_write_blocked
     }
 
+    /// Returns whether the operation in flight is a write of the manifest.
+    pub(super) fn is_writing_manifest(&self) -> bool {
+        matches!(self.in_flight, Some(FileOp::WriteManifest(_)))
+    }
+
     /// Announces a block of `len` bytes. If it is the largest so far, future segments are made large enough
     /// to hold it.
     pub(super) fn expect_block(&mut self, len: usize) {

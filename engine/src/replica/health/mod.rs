@@ -20,7 +20,7 @@ mod resignation;
 use std::time::{Duration, Instant};
 
 use raft::{Evidence, LogIndex, MemberId, Raft};
-use storage::disk::{Outcome, Output, Owner};
+use storage::disk::{Outcome, Output, Owner, Token};
 use storage::seeded;
 
 use super::catch_up::WalReader;
@@ -55,7 +55,7 @@ pub struct Health {
     reports: Reports,
     resignation: Resignation,
     notices: Notices,
-    /// The number of completed operations of the WAL.
+    /// The number of completed operations that have shown the WAL to advance.
     wal_operation_count: u64,
     /// The value of `wal_operation_count` at the last tick.
     ticked_wal_operation_count: u64,
@@ -180,10 +180,11 @@ impl Health {
         OPTIONAL_READ_WAIT_MAX.saturating_sub(self.isolated_for)
     }
 
-    /// Records that a disk operation of `owner` has completed.
+    /// Records that the disk operation with `token` has completed. Call this before its owner learns of that.
     #[inline]
-    pub(super) fn on_disk(&mut self, owner: Owner, outcome: &Outcome, shared: &SharedState) {
-        self.wal_operation_count += u64::from(owner == Owner::Wal);
+    pub(super) fn on_disk(&mut self, token: Token, outcome: &Outcome, shared: &SharedState) {
+        let owner = token.owner;
+        self.wal_operation_count += u64::from(owner == Owner::Wal && shared.log.wal().shows_progress(token));
         self.history_write_count += u64::from(owner == Owner::History && matches!(outcome, Ok(Output::Done)));
         self.receive_count += u64::from(owner == Owner::Incoming && self.trusts_snapshot(shared));
     }
@@ -287,7 +288,11 @@ impl Health {
         seeded!(IgnoreFullDisk, stages.is_disk_full = false);
         seeded!(IgnoreHungWal, stages.wal_operations = None);
         seeded!(IgnoreHungHistory, stages.history = None);
-        seeded!(IgnoreHungReads, (stages.apply, stages.loads) = (None, None));
+        seeded!(IgnoreHungReads, {
+            stages.apply = None;
+            stages.loads = None;
+            stages.wal_reads = None;
+        });
         seeded!(IgnoreMissingEntries, stages.receive = None);
         seeded!(IgnoreLostProposals, stages.forward = None);
         seeded!(IgnoreStalledFollowers, stages.followers.iter_mut().for_each(Vec::clear));
@@ -359,7 +364,8 @@ impl Health {
             wal_pending: log.durable().0..log.position().0,
             history: (is_active && shared.exceeds_unwritten_limit()).then_some(self.history_write_count),
             apply: applies.progress().filter(|_| is_active && !shared.is_history_behind()),
-            loads: loader.progress().or(wal_reader.progress()).filter(|_| is_active),
+            loads: loader.progress().filter(|_| is_active),
+            wal_reads: wal_reader.progress().filter(|_| is_active),
             // A member that holds back its input has a reason of its own, which the stages above measure.
             receive: (is_active && is_behind && !shared.needs_backpressure())
                 .then_some(raft.commit_index().0 + stored.0 + self.receive_count),

@@ -36,8 +36,10 @@ pub(super) struct Stages {
     /// The writing of the history, once so much is unwritten that it holds up entries.
     pub history: Stage,
     pub apply: Stage,
-    /// The loads for which requests wait, or else the reads of the WAL for lagging followers.
+    /// The loads for which requests wait.
     pub loads: Stage,
+    /// The reads of the WAL for lagging followers.
+    pub wal_reads: Stage,
     /// The arrival of entries that a peer knows to be committed.
     pub receive: Stage,
     /// The index that this member has published, and the highest that it or a peer knows to be committed.
@@ -119,6 +121,7 @@ pub(super) struct Progress {
     history: Wait,
     apply: Wait,
     loads: Wait,
+    wal_reads: Wait,
     receive: Wait,
     forward: Wait,
     followers: BTreeMap<MemberId, Wait>,
@@ -211,7 +214,9 @@ impl Progress {
         let timeout = self.stuck_timeout;
         let write_wait = (self.wal_operations.tick(interval, stages.wal_operations))
             .max(self.history.tick(interval, stages.history));
-        let read_wait = self.apply.tick(interval, stages.apply).max(self.loads.tick(interval, stages.loads));
+        let read_wait = (self.apply.tick(interval, stages.apply))
+            .max(self.loads.tick(interval, stages.loads))
+            .max(self.wal_reads.tick(interval, stages.wal_reads));
         let wal_position = (!stages.wal_pending.is_empty()).then_some(stages.wal_pending.start);
         let is_wal_waiting = !self.wal_position.tick(interval, wal_position).is_zero();
         // A retry can take seconds to find the disk full again, so only a durable write shows that it is not.
@@ -301,7 +306,7 @@ mod tests {
     #[test]
     fn each_stage_is_stuck_after_two_seconds_without_progress_and_never_while_it_advances() {
         type MakeStages = fn(Stage) -> Stages;
-        let cases: [(StuckCause, MakeStages); 8] = [
+        let cases: [(StuckCause, MakeStages); 9] = [
             (StuckCause::DiskFull, |receive| Stages {
                 receive,
                 is_refusing_snapshot: true,
@@ -311,6 +316,7 @@ mod tests {
             (StuckCause::DiskWrites, |history| Stages { history, ..Stages::default() }),
             (StuckCause::DiskReads, |apply| Stages { apply, ..Stages::default() }),
             (StuckCause::DiskReads, |loads| Stages { loads, ..Stages::default() }),
+            (StuckCause::DiskReads, |wal_reads| Stages { wal_reads, ..Stages::default() }),
             (StuckCause::NotReceiving, |receive| Stages { receive, ..Stages::default() }),
             (StuckCause::NotForwarding, |forward| Stages { forward, ..Stages::default() }),
             (StuckCause::NotCommitting, |stage| followers(&[stage, stage], 0)),

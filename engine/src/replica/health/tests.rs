@@ -57,6 +57,10 @@ impl Member {
     }
 }
 
+fn token_of(owner: Owner) -> Token {
+    Token { owner, id: 0 }
+}
+
 /// Returns the stages of a member whose WAL waits, and which gets no more entries.
 fn hung_writes() -> Stages {
     Stages { wal_operations: Some(0), wal_pending: 0..1, unpublished: 0..1, ..Stages::default() }
@@ -273,9 +277,9 @@ fn only_more_than_the_header_of_a_message_counts_as_progress() {
 #[test]
 fn writes_of_the_history_count_as_progress_and_its_reads_do_not() {
     let Member { mut health, shared, .. } = Member::new(follower());
-    health.on_disk(Owner::History, &Ok(Output::Data(bytes::Bytes::new())), &shared);
+    health.on_disk(token_of(Owner::History), &Ok(Output::Data(bytes::Bytes::new())), &shared);
     assert_eq!(health.history_write_count, 0);
-    health.on_disk(Owner::History, &Ok(Output::Done), &shared);
+    health.on_disk(token_of(Owner::History), &Ok(Output::Done), &shared);
     assert_eq!(health.history_write_count, 1);
 }
 
@@ -285,7 +289,7 @@ fn start_of_a_snapshot_is_no_progress_for_a_member_at_which_entries_do_not_arriv
         let mut member = Member::new(follower());
         member.run(tick_count, &Stages { receive: Some(0), ..Stages::default() }, &[PROMPT, PROMPT]);
         member.health.on_snapshot_chunk(MemberId(2), &member.shared);
-        member.health.on_disk(Owner::Incoming, &Ok(Output::Done), &member.shared);
+        member.health.on_disk(token_of(Owner::Incoming), &Ok(Output::Done), &member.shared);
         assert_eq!(member.health.receive_count > 0, counts, "after {tick_count} ticks");
     }
 }
@@ -309,7 +313,7 @@ fn follower_is_receiving_while_its_wal_works_on_entries() {
     shared.raft.step(raft::Message { from: MemberId(2), to: MemberId(1), term, payload }).unwrap();
     health.tick_wal(&shared);
     assert_eq!(health.receive_count, 0);
-    health.on_disk(Owner::Wal, &Ok(Output::Done), &shared);
+    health.on_disk(token_of(Owner::Wal), &Ok(Output::Done), &shared);
     health.tick_wal(&shared);
     health.tick_wal(&shared);
     assert_eq!(health.receive_count, 1);

@@ -370,6 +370,16 @@ impl Writer {
         })
     }
 
+    /// Returns whether the completion of the operation in flight with `token` shows that the WAL advances.
+    ///
+    /// Every operation does, except a write of the manifest while a block is in flight. The manifest is outside the WAL
+    /// directory, so each checkpoint can rewrite it while the disk of the segments hangs.
+    #[inline]
+    pub fn shows_progress(&self, token: Token) -> bool {
+        let is_manifest = self.allocator_token == Some(token.id) && self.allocator.is_writing_manifest();
+        !is_manifest || self.inflight_blocks.is_empty()
+    }
+
     /// Returns the position up to which all pushed data is durable.
     #[inline]
     pub fn durable(&self) -> u64 {

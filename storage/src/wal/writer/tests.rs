@@ -297,6 +297,20 @@ fn segment_is_not_recycled_while_its_head_block_copy_is_in_flight() {
     assert!(matches!(writer.poll(true), Some((_, Op::Remove { .. } | Op::Rename { .. }))));
 }
 
+#[test]
+fn write_of_the_manifest_shows_progress_only_while_no_block_is_in_flight() {
+    let mut writer = writer(Mode::Dsync { depth: 4 });
+    push(&mut writer, 10);
+    let (block, _) = writer.poll(true).unwrap();
+    writer.release(1, false);
+    let (manifest, op) = writer.poll(true).unwrap();
+    assert_eq!(op.file(), FileName::WalManifest);
+    assert!(!writer.shows_progress(manifest));
+    assert!(writer.shows_progress(block));
+    done(&mut writer, block);
+    assert!(writer.shows_progress(manifest));
+}
+
 /// Recovery replays a block below the applied entry from its header alone.
 #[test]
 fn header_of_a_snapshot_mark_shows_that_the_log_continues_after_the_mark() {
