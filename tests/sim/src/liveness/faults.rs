@@ -1,5 +1,6 @@
 //! The lasting faults of a liveness run, and what they mean for each member.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use engine::replica::StuckCause;
@@ -96,14 +97,12 @@ pub(super) fn is_of_disk(cause: StuckCause) -> bool {
     matches!(cause, StuckCause::DiskFull | StuckCause::DiskWrites | StuckCause::DiskReads)
 }
 
-/// Returns whether `node` keeps its clients although it reads no more entries, or the leader holds some back from it.
+/// Returns whether `node` reads no more entries, or the leader holds some back from it.
 fn is_saturated(world: &World, node: usize) -> bool {
     let is_withheld = |status: raft::Status| {
         status.followers.iter().any(|one| one.id == id(node) && one.next_index <= status.last_index)
     };
-    let Some(replica) = world.replica_of(node).filter(|replica| replica.health().shedding().is_none()) else {
-        return false;
-    };
+    let Some(replica) = world.replica_of(node) else { return false };
     replica.needs_backpressure()
         || (world.leader().is_some() && is_withheld(world.leader_replica().raft().status()))
 }
@@ -114,8 +113,12 @@ pub(super) struct Faults {
     injected: Vec<(usize, Fault)>,
     /// The faults of disks that hold up work, with their nodes and since when they do, oldest first.
     blocked_since: Vec<(usize, Fault, Duration)>,
+    /// The nodes whose disks have been full at some time.
+    filled_nodes: BTreeSet<usize>,
+    /// The nodes that shed their clients at the previous poll. Any other may have accepted writes since then.
+    shedding_nodes: BTreeSet<usize>,
     /// The number of links that have lost a large message, of disks that have held a read, and of members
-    /// that can take no more entries while their disk is blocked.
+    /// that can take no more entries while their disk is blocked and they keep their clients.
     effect_count: usize,
     /// When a fault last began to have an effect.
     last_onset: Duration,
@@ -176,13 +179,23 @@ impl Faults {
                 self.blocked_since.iter().any(|(other, known, _)| (*other, *known) == (node, fault));
             if !is_known && fault.holds_up_work(world, node) {
                 self.blocked_since.push((node, fault, now));
-                self.last_onset = now;
+                // A follower's disk may free some space and fill up again for ever, which no client may notice.
+                let is_full_again =
+                    matches!(fault, Fault::FullDisk { .. }) && !self.filled_nodes.insert(node);
+                if !is_full_again || world.leader() == Some(node) {
+                    self.last_onset = now;
+                }
             }
         }
         let holds_read = |node: &usize| world.held_by(*node, Hang::Reads).next().is_some();
+        let holds_up_clients =
+            |node: usize| !self.shedding_nodes.contains(&node) && is_saturated(world, node);
         let effect_count = lanes.blocked_link_count()
             + (0..world.nodes()).filter(holds_read).count()
-            + self.blocked_since.iter().filter(|(node, ..)| is_saturated(world, *node)).count();
+            + self.blocked_since.iter().filter(|(node, ..)| holds_up_clients(*node)).count();
+        let sheds =
+            |node: &usize| world.replica_of(*node).is_some_and(|one| one.health().shedding().is_some());
+        self.shedding_nodes = (0..world.nodes()).filter(sheds).collect();
         if std::mem::replace(&mut self.effect_count, effect_count) < effect_count {
             self.last_onset = now;
         }

@@ -28,6 +28,26 @@ fn member_with_a_hung_read_keeps_shedding_while_it_installs_a_snapshot() {
 }
 
 #[test]
+fn load_does_not_hide_a_hung_read_of_the_wal() {
+    liveness::run(20_897_000_378).unwrap();
+}
+
+#[test]
+fn write_of_the_manifest_does_not_hide_a_hung_disk_of_the_wal() {
+    liveness::run(20_896_000_168).unwrap();
+}
+
+#[test]
+fn clients_are_served_while_the_disk_of_a_learner_fills_up_again_and_again() {
+    liveness::run(20_888_000_184).unwrap();
+}
+
+#[test]
+fn write_may_fail_if_its_member_can_take_no_more_entries_just_before_it_sheds() {
+    liveness::run(20_891_000_394).unwrap();
+}
+
+#[test]
 fn liveness_run_is_deterministic() {
     let trace = || {
         let mut world = liveness::world(0);
