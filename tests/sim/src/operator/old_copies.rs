@@ -228,7 +228,9 @@ impl LateMember {
     fn fate(&self, site: &mut Site, common_index: LogIndex) -> Result<Fate, String> {
         if site.hosts[self.host].process.is_none() {
             let kept = site.export(self.host, false)?.contents.revision;
-            if kept != self.revision {
+            // While the divergence is hidden, the member may append entries of the majority to its own.
+            let has_appended = self.is_hidden && kept > self.revision;
+            if kept != self.revision && !has_appended {
                 return Err(format!("host {} has kept revision {kept}, not {}", self.host, self.revision));
             }
             Ok(Fate::Stopped)

@@ -66,3 +66,9 @@ fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
 fn late_members_do_not_pass_on_a_diverged_term() {
     old_copies::run(20_828_000_222, &mut Trace::default()).unwrap();
 }
+
+/// In this seed, the majority reuses a term, and its snapshot hides the divergence until a read is confirmed.
+#[test]
+fn diverged_member_keeps_its_data_if_it_has_appended_an_entry_of_the_majority() {
+    old_copies::run(20_902_000_216, &mut Trace::default()).unwrap();
+}
