@@ -2,6 +2,8 @@
 //!
 //! The layout does not depend on the terminal, so the output is the same in a log or a bug report.
 
+use std::ops::Range;
+
 use console::measure_text_width;
 
 use crate::output::table;
@@ -11,6 +13,7 @@ const COLUMNS_MAX: usize = 80;
 const HEADER: [&str; 7] = ["NAME", "ROLE", "VERSION", "LAG", "SIZE", "QUOTA", "ENDPOINT"];
 const NUMERIC_COLUMNS: [usize; 3] = [3, 4, 5];
 const NAME: usize = 0;
+const STATE: Range<usize> = 1..6;
 const ENDPOINT: usize = 6;
 
 /// The cells that describe one member, in the order of [`HEADER`].
@@ -18,15 +21,33 @@ pub(super) type Row = [String; HEADER.len()];
 
 /// Formats the table of the members. If it is too wide, the endpoints follow in a table of their own.
 pub(super) fn member_table(rows: &[Row]) -> String {
-    let whole = table(&HEADER, &NUMERIC_COLUMNS, rows.iter().map(|row| row.to_vec()));
+    let whole = table_of(rows, 0..HEADER.len());
     if whole.lines().all(fits) {
         return whole;
     }
-    let states = rows.iter().map(|row| row[..ENDPOINT].to_vec());
-    let states = table(&HEADER[..ENDPOINT], &NUMERIC_COLUMNS, states);
-    let endpoints = rows.iter().map(|row| vec![row[NAME].clone(), row[ENDPOINT].clone()]);
-    let endpoints = table(&[HEADER[NAME], HEADER[ENDPOINT]], &[], endpoints);
-    format!("{states}\n\n{endpoints}")
+    format!("{}\n\n{}", named_table(rows, STATE), named_table(rows, ENDPOINT..HEADER.len()))
+}
+
+/// Formats the names and `columns` as a table. If that is too wide, each name gets a line above its other cells.
+fn named_table(rows: &[Row], columns: Range<usize>) -> String {
+    let side_by_side = table_of(rows, [NAME].into_iter().chain(columns.clone()));
+    if side_by_side.lines().all(fits) {
+        return side_by_side;
+    }
+    let names = table_of(rows, [NAME]);
+    let cells = table_of(rows, columns);
+    let stacked = names.lines().zip(cells.lines()).map(|(name, cells)| format!("{name}\n  {cells}"));
+    stacked.collect::<Vec<_>>().join("\n")
+}
+
+/// Formats the `columns` of `rows` as a table with a header.
+fn table_of(rows: &[Row], columns: impl IntoIterator<Item = usize>) -> String {
+    let columns: Vec<usize> = columns.into_iter().collect();
+    let header: Vec<&str> = columns.iter().map(|&column| HEADER[column]).collect();
+    let numeric: Vec<usize> =
+        (0..columns.len()).filter(|&at| NUMERIC_COLUMNS.contains(&columns[at])).collect();
+    let cells = |row: &Row| columns.iter().map(|&column| row[column].clone()).collect();
+    table(&header, &numeric, rows.iter().map(cells))
 }
 
 /// Breaks the long lines of `text` at spaces. A URL, or a command between backticks, stays whole even if it is too long.
@@ -98,6 +119,32 @@ mod tests {
             assert!(text.lines().all(fits), "{text}");
             assert!(text.ends_with(&format!("\n{name}  {endpoint}")), "{text}");
         }
+    }
+
+    #[test]
+    fn long_name_or_endpoint_moves_the_name_to_a_line_of_its_own() {
+        let table = |name, endpoint| {
+            let row = [name, "unreachable", "Kontiki 0.2.0", "0", "4.0 KiB", "0%", endpoint];
+            let text = member_table(&[row.map(String::from)]);
+            assert!(text.lines().all(fits), "{text}");
+            text
+        };
+        let host = "ip-10-0-101-123.eu-central-1.compute.internal";
+        assert_eq!(
+            table(host, "https://10.0.101.123:2379").lines().collect::<Vec<_>>(),
+            [
+                "NAME",
+                "  ROLE         VERSION        LAG     SIZE  QUOTA",
+                host,
+                "  unreachable  Kontiki 0.2.0    0  4.0 KiB     0%",
+                "",
+                "NAME                                           ENDPOINT",
+                "ip-10-0-101-123.eu-central-1.compute.internal  https://10.0.101.123:2379",
+            ]
+        );
+        let url = "https://my-kontiki-0.my-kontiki-members.production.svc.cluster.local:2379";
+        let text = table("my-kontiki-0", url);
+        assert!(text.ends_with(&format!("\n\nNAME\n  ENDPOINT\nmy-kontiki-0\n  {url}")), "{text}");
     }
 
     #[test]
