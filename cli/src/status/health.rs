@@ -16,8 +16,9 @@ use crate::output::{counted, printable};
 const KNOWN_ERRORS: [ApiError; 3] = [ApiError::NoLeader, ApiError::Switching, ApiError::Repairing];
 
 const COMPACTION_WARNING: &str = "Warning: The history is not being compacted, and at least half of the quota is \
-                                  used. When it is full, the cluster rejects writes. Set \
-                                  --auto-compaction-retention on every member, for example to 1h.";
+                                  used. When it is full, the cluster rejects writes. Set or shorten \
+                                  --auto-compaction-retention on every member, for example to 1h. If most of the \
+                                  data is current, delete keys or raise --quota-backend-bytes.";
 
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

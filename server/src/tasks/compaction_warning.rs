@@ -3,7 +3,8 @@
 //! As in etcd, automatic compaction is off by default. That is right for Kubernetes, whose API server compacts every
 //! five minutes, so a missing flag is no reason to warn. A member warns if all of the following are true:
 //!
-//! - It has no automatic compaction, and has seen no compaction for [`RECENT_COMPACTION`].
+//! - It has seen no compaction for [`RECENT_COMPACTION`], and has no periodic one that is due within that time. A longer
+//!   retention does not count, because `--auto-compaction-retention=1000` means 1,000 hours unless the mode is set.
 //! - Its store takes at least half of the quota.
 //! - A compaction would help, because more than a fifth of the stored versions are old ones. From three quarters
 //!   of the quota, any old version counts, because a few large ones can take most of the space.
@@ -18,6 +19,7 @@ use engine::replica::Replica;
 use engine::replica::view::StartupPhase;
 use engine::types::Revision;
 
+use crate::config::AutoCompaction;
 use crate::context::ThreadContext;
 use crate::http::StatusSource;
 use crate::telemetry::rate_limit::LogRateLimiter;
@@ -50,6 +52,11 @@ impl LastCompaction {
     }
 }
 
+/// Returns whether `config` compacts at least once in each [`RECENT_COMPACTION`], so that the member needs no warning.
+pub(super) fn has_short_period(config: AutoCompaction) -> bool {
+    matches!(config, AutoCompaction::Periodic(retention) if retention <= RECENT_COMPACTION)
+}
+
 /// Returns whether a store takes at least half of its quota. A quota that is not positive is disabled.
 fn is_half_full(size_bytes: u64, quota_bytes: i64) -> bool {
     quota_bytes > 0 && size_bytes >= quota_bytes as u64 / 2
@@ -65,7 +72,7 @@ fn is_nearly_full_with_old_versions(size_bytes: u64, quota_bytes: i64, versions:
     size_bytes >= quota_bytes as u64 / 4 * 3 && versions > keys
 }
 
-/// The warning of a member that has no automatic compaction.
+/// The warning of a member whose history is not being compacted.
 pub(super) struct CompactionWarning {
     status: Arc<StatusSource>,
     last_compaction: LastCompaction,
@@ -107,7 +114,8 @@ impl CompactionWarning {
         if needs_compaction {
             context.log.warn(
                 "the history is not being compacted, and the cluster will reject writes when it reaches the quota. \
-                 Set --auto-compaction-retention on every member, for example to 1h",
+                 Set or shorten --auto-compaction-retention on every member, for example to 1h. If most of the data \
+                 is current, delete keys or raise --quota-backend-bytes",
                 &[
                     ("current-db-size-bytes", &size_bytes),
                     ("quota-size-bytes", &quota_bytes),
@@ -149,6 +157,15 @@ mod tests {
         let later = start + RECENT_COMPACTION;
         last.observe(later, Revision(1_000_000_000));
         assert!(!last.is_recent(later));
+    }
+
+    #[test]
+    fn only_a_short_period_rules_out_the_warning() {
+        let hours = |count: u64| AutoCompaction::Periodic(Duration::from_secs(count * 3600));
+        assert!(has_short_period(hours(1)));
+        for config in [AutoCompaction::Off, hours(1000), AutoCompaction::Revision(1_000_000_000)] {
+            assert!(!has_short_period(config), "{config:?}");
+        }
     }
 
     #[test]

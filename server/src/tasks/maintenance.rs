@@ -11,7 +11,7 @@ use engine::replica::Replica;
 use engine::types::Revision;
 
 use super::auto_compaction::{Compactor, CompactorInput};
-use super::compaction_warning::CompactionWarning;
+use super::compaction_warning::{CompactionWarning, has_short_period};
 use crate::config::AutoCompaction;
 use crate::context::ThreadContext;
 use crate::http::StatusSource;
@@ -45,7 +45,7 @@ pub(crate) async fn run(
             compactor.on_done(Instant::now(), outcome, &context.log);
         }
         progress.report_if_finished(&context);
-        if config == AutoCompaction::Off {
+        if !has_short_period(config) {
             warning.check(Instant::now(), &context);
         }
     }

@@ -119,7 +119,8 @@ export function findings(report) {
   }
   const quotaUsed = `${Math.floor(100 * quotaRatio(report))}% of the quota is used`;
   if (report.store.needs_compaction) {
-    const advice = 'Set --auto-compaction-retention on every member, for example to 1h.';
+    const advice = 'Set or shorten --auto-compaction-retention on every member, for example to 1h. ' +
+      'If most of the data is current, delete keys or raise the quota.';
     found.push(['warning', `The history is not being compacted, and ${quotaUsed}.`, advice]);
   } else if (quotaRatio(report) >= QUOTA_WARNING_RATIO) {
     found.push(['warning', `${quotaUsed}.`, 'Compact the history, delete keys or raise the quota.']);
