@@ -237,11 +237,17 @@ impl Survey {
         statuses.flat_map(|status| &status.errors).filter_map(|text| Alarm::parse(text)).collect()
     }
 
+    /// Returns whether a voter has a leader. A learner proves nothing: it never campaigns, so it goes on naming its last
+    /// leader after the quorum is lost, as etcd's does.
+    fn has_leader(&self) -> bool {
+        self.members.iter().any(|report| !report.member.is_learner && report.has_leader())
+    }
+
     /// Returns the number of committed Raft entries that the member of `report` has yet to apply. The members
     /// respond at slightly different times, so a small number means nothing on a busy cluster.
     pub(super) fn lag(&self, report: &MemberReport) -> Option<u64> {
         // The indexes of unrelated logs cannot be compared, and without a leader, the newest log may not be among them.
-        if self.is_split() || !self.members.iter().any(MemberReport::has_leader) {
+        if self.is_split() || !self.has_leader() {
             return None;
         }
         let statuses = self.members.iter().filter_map(|report| report.status.as_ref().ok());
@@ -283,7 +289,7 @@ impl Survey {
         let can_vote =
             |report: &&MemberReport| !report.member.is_learner && report.data_loss() != Some(DataLoss::Wal);
         let can_elect = self.members.iter().filter(can_vote).count() as u64 >= voters.quorum();
-        let can_have_leader = can_elect || self.members.iter().any(MemberReport::has_leader);
+        let can_have_leader = can_elect || self.has_leader();
         let may_have_store = self.members.iter().any(|report| report.data_loss() != Some(DataLoss::Store));
         !(self.lacks_member_list || (can_have_leader && may_have_store))
     }
@@ -310,6 +316,19 @@ impl Survey {
             problems.push(format!("All {which} wait for a repair, and none of them has intact data."));
         }
         problems
+    }
+
+    /// Returns a problem for each alarm. Members tend to raise the same one, so only the last of a kind has the advice.
+    fn alarm_problems(&self) -> Vec<String> {
+        let alarms = self.alarms();
+        let describe = |alarm: &Alarm| {
+            let owner = self.members.iter().find(|report| report.member.id == alarm.member_id);
+            let name = owner.map_or_else(|| format!("{:x}", alarm.member_id), MemberReport::name);
+            let is_last = alarms.iter().rfind(|other| other.kind == alarm.kind) == Some(alarm);
+            let advice = if is_last { alarm.advice() } else { "" };
+            format!("Member {name} has raised the {} alarm.{advice}", alarm.kind)
+        };
+        alarms.iter().map(describe).collect()
     }
 
     /// Returns the reasons why the cluster is unhealthy. Further lines of a reason give advice.
@@ -354,11 +373,7 @@ impl Survey {
                 }
             }
         }
-        for alarm in self.alarms() {
-            let owner = self.members.iter().find(|report| report.member.id == alarm.member_id);
-            let name = owner.map_or_else(|| format!("{:x}", alarm.member_id), MemberReport::name);
-            problems.push(format!("Member {name} has raised the {} alarm.{}", alarm.kind, alarm.advice()));
-        }
+        problems.extend(self.alarm_problems());
         // Open connections outlive a certificate, so the cluster may work until one of them breaks.
         let expired =
             self.certificates.iter().filter(|file| file.expiry.is_leaf && file.state == ExpiryState::Expired);
@@ -377,7 +392,7 @@ impl Survey {
         (self.needs_compaction && !is_full).then_some(COMPACTION_WARNING)
     }
 
-    /// Returns the route of the disaster recovery guide that the problems lead to, if they may need one. A member that has
+    /// Returns the route of the disaster recovery guide that the problems lead to, if they may need one. A voter that has
     /// a leader shows that there is a quorum, even if this host cannot reach the others.
     pub(super) fn advice(&self) -> Option<Advice> {
         let is_bad = |report: &MemberReport| {
@@ -389,7 +404,7 @@ impl Survey {
             Some(Advice::Reunite)
         } else if self.is_beyond_repair() {
             Some(Advice::Restore)
-        } else if !self.members.iter().any(MemberReport::has_leader) {
+        } else if !self.has_leader() {
             Some(Advice::StartOrRestore)
         } else if self.fall.is_some() {
             // A repair would replace the data of a member that may be the last one to have the higher revision.
@@ -569,6 +584,17 @@ mod tests {
     }
 
     #[test]
+    fn the_last_leader_of_a_learner_does_not_show_that_there_is_a_quorum() {
+        for (loss, expected) in [(None, Advice::StartOrRestore), (WAL, Advice::Restore)] {
+            let mut survey = after(&[None, loss, loss, None]);
+            survey.members[3].member.is_learner = true;
+            survey.members[3].status.as_mut().unwrap().leader = 2;
+            assert_eq!(survey.advice(), Some(expected));
+            assert_eq!(survey.lag(&survey.members[0]), None);
+        }
+    }
+
+    #[test]
     fn without_a_member_list_nothing_is_concluded_about_the_quorum() {
         let survey = Survey { lacks_member_list: true, ..after(&[WAL, WAL]) };
         assert_eq!(survey.advice(), Some(Advice::StartOrRestore));
@@ -744,6 +770,15 @@ mod tests {
             first_lines(&survey),
             ["Member m2 has raised the NOSPACE alarm.", "Member ff has raised the CORRUPT alarm."]
         );
+    }
+
+    #[test]
+    fn the_advice_for_each_kind_of_alarm_is_given_once() {
+        let mut survey = healthy();
+        let texts = ["memberID:1 alarm:NOSPACE", "memberID:2 alarm:CORRUPT", "memberID:3 alarm:NOSPACE"];
+        survey.members[0].status.as_mut().unwrap().errors = texts.map(String::from).to_vec();
+        let has_advice: Vec<_> = survey.problems().iter().map(|problem| problem.contains('\n')).collect();
+        assert_eq!(has_advice, [false, true, true]);
     }
 
     #[test]
