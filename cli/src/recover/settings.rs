@@ -103,6 +103,10 @@ fn read_variables(path: &Path) -> Result<Variables, SettingsError> {
 
 /// Returns what systemd reports about the environment of [`UNIT`], or `None` on a host without systemd.
 fn show_unit() -> Option<String> {
+    // Unit tests share a process. Until it has started its program, a child would hold the file locks of other tests.
+    if cfg!(test) {
+        return None;
+    }
     let arguments = ["show", "--property=Environment,EnvironmentFiles", UNIT];
     String::from_utf8(Command::new("systemctl").args(arguments).output().ok()?.stdout).ok()
 }
