@@ -124,7 +124,7 @@ api_errors! {
     /// `Defragment` could not make room on the member's full disk. etcd has no such error.
     DiskStillFull, ResourceExhausted,
         "etcdserver: the disk of this member is full, and defragmenting cannot make room on it; \
-         delete other files on that disk or enlarge it, or delete keys and compact, and then try again";
+         enlarge that disk or delete files outside the data directory, and then try again";
     /// A write took effect, but its response needed too much memory. etcd has no such error.
     ResponseDropped, ResourceExhausted,
         "etcdserver: the request was applied, but its response is too large; read fewer keys in one request";

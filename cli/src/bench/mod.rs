@@ -125,7 +125,7 @@ pub(crate) enum BenchError {
     #[error(
         "the benchmark would add about {} to the database, so nothing was written. The database uses {} of its \
          quota of {}, and the benchmark may add at most {}.\nLower --rate, --seconds, --keys or --value-size, \
-         compact the history, or raise --quota-backend-bytes.",
+         or raise --quota-backend-bytes.",
         size(*growth_bytes), size(space.size_bytes), size(space.quota_bytes), size(space.allowance())
     )]
     Quota { growth_bytes: u64, space: Space },

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use engine::error::ApiError;
+use engine::replica::BEFORE_COMPACTION_ADVICE;
 use net::pb::member_health::StuckReport;
 use net::status::{DataLoss, HealthSummary};
 use net::tls::expiry::ExpiryState;
@@ -14,11 +15,6 @@ use crate::output::{counted, printable};
 
 /// The entries in the `errors` of a status that are reported in other words.
 const KNOWN_ERRORS: [ApiError; 3] = [ApiError::NoLeader, ApiError::Switching, ApiError::Repairing];
-
-const COMPACTION_WARNING: &str = "Warning: The history is not being compacted, and at least half of the quota is \
-                                  used. When it is full, the cluster rejects writes. Set or shorten \
-                                  --auto-compaction-retention on every member, for example to 1h. If most of the \
-                                  data is current, delete keys or raise --quota-backend-bytes.";
 
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,18 +34,18 @@ impl Alarm {
         Some(Alarm { member_id, kind: printable(field("alarm:")?.as_bytes()) })
     }
 
-    fn advice(&self) -> &'static str {
+    fn advice(&self) -> String {
         match self.kind.as_str() {
-            "NOSPACE" => {
-                "\nThe cluster rejects writes. If a disk is full, free space on it. If the quota is reached, delete keys \
-                 or compact the history (`etcdctl compaction`, then `etcdctl defrag`), or raise \
-                 --quota-backend-bytes. Then run `etcdctl alarm disarm`. If nothing compacts the history regularly, set \
-                 --auto-compaction-retention."
-            }
+            "NOSPACE" => format!(
+                "\nThe cluster rejects writes. If a disk is full, free space on it. If the quota is reached, raise \
+                 --quota-backend-bytes, or compact the history. {BEFORE_COMPACTION_ADVICE}. Then delete any keys that \
+                 you do not need, and run `etcdctl compaction REVISION` and `etcdctl defrag`. When there is room, run \
+                 `etcdctl alarm disarm`. If nothing compacts the history regularly, set --auto-compaction-retention."
+            ),
             "CORRUPT" => {
-                "\nFollow \"Repair a member\" in the recovery guide, then run `etcdctl alarm disarm`."
+                "\nFollow \"Repair a member\" in the recovery guide, then run `etcdctl alarm disarm`.".into()
             }
-            _ => "",
+            _ => String::new(),
         }
     }
 }
@@ -325,7 +321,7 @@ impl Survey {
             let owner = self.members.iter().find(|report| report.member.id == alarm.member_id);
             let name = owner.map_or_else(|| format!("{:x}", alarm.member_id), MemberReport::name);
             let is_last = alarms.iter().rfind(|other| other.kind == alarm.kind) == Some(alarm);
-            let advice = if is_last { alarm.advice() } else { "" };
+            let advice = if is_last { alarm.advice() } else { String::new() };
             format!("Member {name} has raised the {} alarm.{advice}", alarm.kind)
         };
         alarms.iter().map(describe).collect()
@@ -386,10 +382,17 @@ impl Survey {
 
     /// Returns the warning that the history is not being compacted. It does not make the cluster unhealthy. Once the
     /// quota is reached, that problem takes its place.
-    pub(super) fn compaction_warning(&self) -> Option<&'static str> {
+    pub(super) fn compaction_warning(&self) -> Option<String> {
         let is_full = self.members.iter().any(MemberReport::is_above_quota)
             || self.alarms().iter().any(|alarm| alarm.kind == "NOSPACE");
-        (self.needs_compaction && !is_full).then_some(COMPACTION_WARNING)
+        (self.needs_compaction && !is_full).then(|| {
+            format!(
+                "Warning: The history is not being compacted, and at least half of the quota is used. When it is full, \
+                 the cluster rejects writes. {BEFORE_COMPACTION_ADVICE}. Then set or shorten \
+                 --auto-compaction-retention on every member, for example to 1h. If most of the data is current, \
+                 raise --quota-backend-bytes or delete keys."
+            )
+        })
     }
 
     /// Returns the route of the disaster recovery guide that the problems lead to, if they may need one. A voter that has

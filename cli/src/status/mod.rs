@@ -192,7 +192,7 @@ fn to_text(survey: &Survey) -> String {
     });
     let mut paragraphs: Vec<String> = snapshots.collect();
     paragraphs.extend(describe_certificates(survey));
-    paragraphs.extend(survey.compaction_warning().map(String::from));
+    paragraphs.extend(survey.compaction_warning());
     paragraphs.push(if survey.is_split() {
         "The members do not form one cluster.".into()
     } else if survey.lacks_member_list {

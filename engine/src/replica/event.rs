@@ -186,6 +186,10 @@ pub enum Fatal {
 pub const RESTORE_ADVICE: &str = "follow \"Restore the cluster\" in the disaster recovery guide: stop all members, \
     and let `kontiki recover` compare them with your backups and restore the newest data on every host";
 
+/// The sentence that precedes any advice to compact, without its full stop. The status page has a copy of it.
+pub const BEFORE_COMPACTION_ADVICE: &str = "A compaction discards deleted keys and old values for good, so first save \
+    them with `etcdctl snapshot save NEW_FILE`";
+
 /// The advice for the operator of a member whose log has diverged.
 pub(super) const DIVERGED_ADVICE: &str = "That happens if the other members were put back to older copies of their \
     disks, or if two processes have run with one member ID, of which you must stop one. The data directory may hold \

@@ -179,8 +179,8 @@ fn release_reserve(dir: &DataDir, log: &Logger) -> Result<bool, RunError> {
     let was_present = dir.release_reserve().map_err(RunError::data_dir)?;
     if was_present {
         log.warn(
-            "disk is full; deleted the reserve file so that the server can start. Free disk space or \
-             compact the keyspace",
+            "disk is full; deleted the reserve file so that the server can start. Free space on the disk, or \
+             enlarge it",
             &[],
         );
     }

@@ -15,8 +15,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::replica::Replica;
 use engine::replica::view::StartupPhase;
+use engine::replica::{BEFORE_COMPACTION_ADVICE, Replica};
 use engine::types::Revision;
 
 use crate::config::AutoCompaction;
@@ -113,9 +113,11 @@ impl CompactionWarning {
         self.status.set_needs_compaction(needs_compaction);
         if needs_compaction {
             context.log.warn(
-                "the history is not being compacted, and the cluster will reject writes when it reaches the quota. \
-                 Set or shorten --auto-compaction-retention on every member, for example to 1h. If most of the data \
-                 is current, delete keys or raise --quota-backend-bytes",
+                &format!(
+                    "the history is not being compacted, and the cluster will reject writes when it reaches the quota. \
+                     {BEFORE_COMPACTION_ADVICE}. Then set or shorten --auto-compaction-retention on every member, for \
+                     example to 1h. If most of the data is current, raise --quota-backend-bytes or delete keys"
+                ),
                 &[
                     ("current-db-size-bytes", &size_bytes),
                     ("quota-size-bytes", &quota_bytes),

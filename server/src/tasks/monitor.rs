@@ -86,7 +86,7 @@ impl ReplicaMonitor {
             }
             Direction::Receive => {
                 "the leader's snapshot does not fit on this disk, so this member cannot catch up. \
-                 Free disk space, or compact the keyspace"
+                 Free space on the disk, or enlarge it"
             }
         };
         if self.shortages.borrow_mut().check(now, transfer.peer.0).is_some() {

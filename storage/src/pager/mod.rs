@@ -202,7 +202,7 @@ pub enum PagerError {
     /// The index has used up the slots or the frames that its [`Limits`] allow.
     #[error(
         "the index has filled the address space that is reserved for it; raise the address space limit \
-         (ulimit -v, LimitAS=) if there is one, start the member again, and delete keys or compact"
+         (ulimit -v, LimitAS=) if there is one, and start the member again"
     )]
     Full,
     /// The operating system could not provide memory or address space. The value is its error message.

@@ -16,15 +16,21 @@ fn bench_stays_below_the_quota_and_leaves_no_keys(tools: &Tools, binary: &Binary
     let shell = tools.with(format!("--endpoints {}", server.client()));
     let no_keys_are_left = || shell.kontiki("get '' --prefix --count-only").map(|count| count.prints("0\n"));
 
-    shell.kontiki("bench put --rate 100000")?.fails_with("raise --quota-backend-bytes");
+    shell.kontiki("put lost v")?.succeeds();
+    shell.kontiki("del lost")?.succeeds();
+    let refusal = shell.kontiki("bench put --rate 100000")?.fails_with("raise --quota-backend-bytes");
+    refusal
+        .mentions("Lower --rate")
+        .require(|refusal| !refusal.contains("compact"), "not advise a compaction");
     shell.kontiki("bench get")?.fails_with("raise --quota-backend-bytes");
-    assert_eq!(shell.revision()?, 1, "a benchmark that was refused has written");
+    assert_eq!(shell.revision()?, 3, "a benchmark that was refused has written");
 
     // A slow machine may not sustain even this rate, so the exit status is not checked.
     shell.kontiki("bench put --rate 10 --seconds 1")?.mentions("at most 10 writes");
-    let writes = shell.revision()? - 1;
+    let writes = shell.revision()? - 3;
     assert!(writes <= 11, "10 puts and their deletion took {writes} revisions");
     no_keys_are_left()?;
+    shell.kontiki("get lost --rev 2")?.prints("lost\nv\n");
 
     let mut bench = shell.spawn("bench get --rate 10 --keys 5000")?;
     bench.wait_for_line("Writing the keys:", HANG_TIMEOUT);

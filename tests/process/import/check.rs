@@ -10,7 +10,7 @@ use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::model::verify_inserted;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::requests::{op, put};
+use kontiki_tests::harness::requests::{op, put, range};
 use kontiki_tests::harness::rollback::{minor_version, roll_back};
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, Server, Site};
@@ -223,12 +223,18 @@ fn store_that_outgrows_the_quota_is_refused_until_the_named_one_is_set() -> Resu
 
     let site = server.kill()?;
     let exit = binary.run(&[as_strs(&site.flags()), flags(QUOTA)].concat(), HANG_TIMEOUT)?;
-    assert!(!exit.status.success() && exit.output.concat().contains(NAMED), "{exit:?}");
+    let advice = format!("{NAMED} or more on every member. ");
+    assert!(!exit.status.success() && exit.output.concat().contains(&advice), "{exit:?}");
     assert_eq!(names(&site.member_dir())?, ["snap", "wal"]);
     let mut site = site;
     for (program, quota) in [(&etcd, QUOTA), (&binary, NAMED)] {
         let server = Server::start_at(program, site, &flags(quota)).map_err(|(error, _)| error)?;
-        expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
+        let mut client = Client::open(server.client())?;
+        expect_ok(client.put(b"key", b"value"))?;
+        for (revision, count) in [(2, 120), (0, 360)] {
+            let leased = pb::RangeRequest { revision, count_only: true, ..range("0", "3") };
+            assert_eq!(expect_ok(client.range(&leased))?.count, count, "at revision {revision}");
+        }
         site = server.kill()?;
     }
     Ok(())

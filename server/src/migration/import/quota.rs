@@ -10,7 +10,7 @@
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the store takes {} MiB in Kontiki's format, which is {} % of the quota. To avoid the NOSPACE alarm, start \
-     Kontiki with --quota-backend-bytes={} or more on every member, or first delete keys and compact with etcd",
+     Kontiki with --quota-backend-bytes={} or more on every member",
     store_bytes.div_ceil(1 << 20), self.percent(), (2 * store_bytes).next_power_of_two()
 )]
 pub struct QuotaUsage {

@@ -1,10 +1,10 @@
 //! Tests of page loading and frame prefaulting, including changes to the tree while a load is in flight.
 
 use super::disk::MemDisk;
-use super::toy::{build, change, children, open_toy, values};
+use super::toy::{LIMITS, build, change, children, load_values, open_toy, values};
 use crate::disk::{Disk, Op};
 use crate::pager::page::{PAGE_SIZE, PageNo, ReadPages, WritePages};
-use crate::pager::{Load, LoadStatus, Loader, TAG_WORDS, Writer};
+use crate::pager::{Limits, Load, LoadStatus, Loader, TAG_WORDS, Writer, open};
 
 /// The number of values in the tree. Each has its own page, so the tree spans two load windows.
 const COUNT: u64 = 100;
@@ -86,14 +86,19 @@ fn slot_is_not_reused_while_it_is_being_loaded() {
 
 #[test]
 fn full_index_is_reported_before_an_allocation_fails() {
-    let mut disk = MemDisk::default();
-    let mut writer = open_toy(&mut disk).writer;
+    let (mut disk, mut writer, ..) = reopened_store();
     while writer.check_capacity().is_ok() {
         writer.allocate();
     }
     assert_eq!(writer.available_pages(), 32);
     let error = writer.check_capacity().unwrap_err();
     assert!(!error.is_damage() && error.to_string().contains("ulimit -v"), "{error}");
+
+    // These are the steps that the message gives.
+    drop(writer);
+    let mut writer = open(&mut disk, None, Limits { page_count_max: 2048, ..LIMITS }).unwrap().writer;
+    assert!(writer.available_pages() > LIMITS.page_count_max);
+    assert_eq!(load_values(&mut disk, &mut writer), (0..COUNT).collect::<Vec<_>>());
 }
 
 #[test]

@@ -14,8 +14,13 @@ const BACKUP_WARNING_MS = 60_000;
 /** The number of prefixes, and of clients, that the page lists. */
 const USAGE_ROWS_MAX = 8;
 
+const BEFORE_COMPACTION =
+  'A compaction discards deleted keys and old values for good, so first save them with "etcdctl snapshot save NEW_FILE".';
+
+const QUOTA_ADVICE = `Raise the quota, or compact the history. ${BEFORE_COMPACTION}`;
+
 const ALARM_ADVICE = {
-  NOSPACE: 'The cluster rejects writes. Delete or compact data, and then disarm the alarm.',
+  NOSPACE: `The cluster rejects writes. ${QUOTA_ADVICE} If a disk is full, free space on it. Then disarm the alarm.`,
   CORRUPT: 'The data of this member differs from that of the others. Replace the member.',
 };
 
@@ -119,11 +124,11 @@ export function findings(report) {
   }
   const quotaUsed = `${Math.floor(100 * quotaRatio(report))}% of the quota is used`;
   if (report.store.needs_compaction) {
-    const advice = 'Set or shorten --auto-compaction-retention on every member, for example to 1h. ' +
-      'If most of the data is current, delete keys or raise the quota.';
+    const advice = `${BEFORE_COMPACTION} Then set or shorten --auto-compaction-retention on every member, for ` +
+      'example to 1h. If most of the data is current, raise the quota or delete keys.';
     found.push(['warning', `The history is not being compacted, and ${quotaUsed}.`, advice]);
   } else if (quotaRatio(report) >= QUOTA_WARNING_RATIO) {
-    found.push(['warning', `${quotaUsed}.`, 'Compact the history, delete keys or raise the quota.']);
+    found.push(['warning', `${quotaUsed}.`, QUOTA_ADVICE]);
   }
   if (report.backup && backupAgeMs(report) >= BACKUP_WARNING_MS) {
     found.push(['warning', `The backup is ${duration(backupAgeMs(report))} old.`, 'Check the backup process.']);
