@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
-use kontiki_tests::harness::client::expect_ok;
+use kontiki_tests::harness::auth::call_auth;
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::disk::Disk;
-use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::proto::{authpb, etcdserverpb as pb};
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::rollback::minor_version;
 use kontiki_tests::harness::server::{Binary, ProcessOutput, Server, Site, StartError};
@@ -244,6 +245,70 @@ fn checks_change_nothing_and_name_the_flags_that_etcd_needs() -> Result<()> {
     }
     assert!(read_tree(&root_of(&site))? == before, "a check has changed the files");
     Ok(())
+}
+
+#[test]
+fn advice_about_the_quota_and_a_reordered_role_loses_nothing() -> Result<()> {
+    let etcd = Binary::etcd()?;
+    let setup = Setup::new(&etcd, false)?;
+    let server = setup.start(&setup.kontiki, Site::new("rollback")?)?;
+    let mut client = state::connect(server.client())?;
+    let user = pb::AuthUserAddRequest { name: "ann".into(), password: "ann".into(), ..Default::default() };
+    call_auth(&mut client, "UserAdd", &user)?;
+    let permission =
+        |end| authpb::Permission { key: "a".into(), range_end: vec![end].into(), ..Default::default() };
+    create_role(&mut client, (b'b'..=b'p').map(permission), "ann")?;
+    [b"old", b"new"].into_iter().try_for_each(|value| expect_ok(client.put(b"key", value)).map(drop))?;
+    let site = server.kill()?;
+
+    let quota = "--quota-backend-bytes=1048576";
+    let refusal = setup.roll_back(&site, &["--quota-backend-bytes=10000"])?;
+    assert_exit(&refusal, 1, quota);
+    assert!(!refusal.output.concat().contains("compact"), "{refusal:?}");
+    assert_exit(&setup.roll_back(&site, &[quota])?, 0, "`etcdctl role get` and `etcdctl user get`");
+    let server =
+        Server::start_at(&etcd, site, &[&FLAGS[..], &[quota]].concat()).map_err(|(error, _)| error)?;
+    let mut client = Client::open(server.client())?;
+    for (revision, value) in [(2, "old"), (0, "new")] {
+        assert_eq!(
+            expect_ok(client.range(&pb::RangeRequest { revision, ..get("key") }))?.kvs[0].value,
+            value
+        );
+    }
+
+    let note = |client: &mut Client| -> Result<_> {
+        let request = pb::AuthRoleGetRequest { role: "app".into() };
+        let mut role: pb::AuthRoleGetResponse =
+            expect_ok(client.call("/etcdserverpb.Auth/RoleGet", &request))?;
+        role.perm.sort_by(|a, b| a.range_end.cmp(&b.range_end));
+        let request = pb::AuthUserGetRequest { name: "ann".into() };
+        let user: pb::AuthUserGetResponse = expect_ok(client.call("/etcdserverpb.Auth/UserGet", &request))?;
+        Ok((role.perm, user.roles))
+    };
+    let noted = note(&mut client)?;
+    assert_eq!(noted, ((b'b'..=b'p').map(permission).collect(), vec!["app".into()]));
+    call_auth(&mut client, "RoleDelete", &pb::AuthRoleDeleteRequest { role: "app".into() })?;
+    create_role(&mut client, noted.0.clone(), "ann")?;
+    assert_eq!(note(&mut client)?, noted);
+    Ok(())
+}
+
+/// Creates the role `app` with `permissions`, and grants it to `user`.
+fn create_role(
+    client: &mut Client,
+    permissions: impl IntoIterator<Item = authpb::Permission>,
+    user: &str,
+) -> Result<()> {
+    call_auth(client, "RoleAdd", &pb::AuthRoleAddRequest { name: "app".into() })?;
+    for permission in permissions {
+        let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm: Some(permission) };
+        call_auth(client, "RoleGrantPermission", &grant)?;
+    }
+    Ok(call_auth(
+        client,
+        "UserGrantRole",
+        &pb::AuthUserGrantRoleRequest { user: user.into(), role: "app".into() },
+    )?)
 }
 
 #[test]

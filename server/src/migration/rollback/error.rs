@@ -57,8 +57,7 @@ pub enum RollbackError {
     /// The database would not fit into etcd's quota.
     #[error(
         "cannot roll back: etcd's database needs {} MiB, so etcd would raise the NOSPACE alarm at its quota of \
-         {} MiB. Give --quota-backend-bytes={suggested_bytes} to this command and to etcd, or compact the store \
-         first",
+         {} MiB. Give --quota-backend-bytes={suggested_bytes} to this command and to etcd",
         needed_bytes.div_ceil(1 << 20),
         quota_bytes >> 20
     )]
@@ -78,8 +77,8 @@ pub enum RollbackError {
     Learners(usize),
     /// A user or role has this name, which etcd 3.7 cannot decode.
     #[error(
-        "cannot roll back to etcd 3.7: the name of the user or role \"{}\" is not valid UTF-8. Delete it, or \
-         roll back to etcd 3.6",
+        "cannot roll back to etcd 3.7: the name of the user or role \"{}\" is not valid UTF-8. Roll back to \
+         etcd 3.6, or create it again under another name and then delete it",
         .0.escape_ascii()
     )]
     Name(Vec<u8>),

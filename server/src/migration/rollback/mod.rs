@@ -285,7 +285,8 @@ fn check(
     warnings.extend(source.tail.reordered_roles.iter().map(|role| {
         format!(
             "the members may order the permissions of the role \"{}\" differently, and then disagree after a \
-             grant; when etcd runs, delete the role and create it again",
+             grant; when etcd runs, note the role's permissions and users with `etcdctl role get` and `etcdctl user get`, \
+             because deleting it discards both. Then delete the role, and create and grant it again",
             role.escape_ascii()
         )
     }));
