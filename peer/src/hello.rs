@@ -160,8 +160,8 @@ pub enum HandshakeError {
     },
     /// The dialer has been removed from the cluster.
     #[error(
-        "this member was removed from the cluster; to bring it back, add it again and start it with an \
-         empty data directory"
+        "this member was removed from the cluster; to bring it back, move its data directory away, add it \
+         again and start it"
     )]
     Removed,
     /// The dialer's version is too old for the cluster.

@@ -7,8 +7,9 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::server::{Binary, Server, Site};
@@ -75,27 +76,32 @@ fn check_location(binary: &Binary, etcd: &Binary, wal_dir: Option<&str>) -> Resu
     check_etcd()?;
     let site = serve(binary, site, &flags, false)?;
 
-    fs::remove_dir_all(&member)?;
-    if let Some(wal) = wal_dir.filter(|dir| !dir.starts_with("member")) {
+    fs::rename(&member, &moved)?;
+    let separate_wal = wal_dir.filter(|dir| !dir.starts_with("member"));
+    if separate_wal.is_some() {
         let exit = binary.run(&all_flags, HANG_TIMEOUT)?;
-        let is_reported = exit.output.iter().any(|line| line.contains("holds the WAL of a member"));
-        assert!(
-            exit.status.code() == Some(1) && is_reported,
-            "the WAL of the wiped member was not rejected: {:?}",
-            exit.output
-        );
-        for entry in fs::read_dir(data.join(wal))? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "walseg") {
-                fs::remove_file(path)?;
-            }
-        }
+        let message = exit.output.iter().find(|line| line.contains("holds the WAL of a member"));
+        let command =
+            message.and_then(|line| line.split('`').nth(1)).filter(|_| exit.status.code() == Some(1));
+        let command =
+            command.with_context(|| format!("the WAL without its member was not rejected: {exit:?}"))?;
+        assert!(Command::new("sh").args(["-c", command]).status()?.success(), "{command} failed");
     }
     // The first file that a first start creates is enough to stop etcd, even while it is empty.
     fs::create_dir(&member)?;
     fs::write(member.join("snap"), [])?;
     check_etcd()?;
-    serve(binary, site, &flags, false).map(drop)
+    let site = serve(binary, site, &flags, false)?;
+
+    // The WAL that the advice has set aside still fits the old member.
+    if let Some(wal) = separate_wal {
+        fs::remove_dir_all(&member)?;
+        fs::rename(&moved, &member)?;
+        let flag = format!("--wal-dir={}", data.join(wal).join("old-wal").display());
+        let server = Server::start_at(binary, site, &[&flag]).map_err(|(error, _)| error)?;
+        assert_eq!(expect_ok(Client::open(server.client())?.range(&get("key")))?.count, 1);
+    }
+    Ok(())
 }
 
 /// Starts the server, checks whether it has the key of an earlier call, writes that key and stops the server.
@@ -107,7 +113,7 @@ fn serve(binary: &Binary, site: Site, flags: &[&str], expects_key: bool) -> Resu
     expect_ok(client.put(b"key", b"value"))?;
     drop(client);
     let mut warnings = server.log();
-    warnings.retain(|line| line.contains("found invalid file"));
+    warnings.retain(|line| line.contains("found invalid file") && !line.contains("old-wal"));
     assert!(
         warnings.len() == 1 && warnings[0].contains(".keep"),
         "expected a warning about .keep only: {warnings:?}"

@@ -4,6 +4,7 @@
 //! only itself founds a new cluster, and must stop when it meets the old one.
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
@@ -12,7 +13,7 @@ use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::{Binary, Process};
+use kontiki_tests::harness::server::{Binary, Process, Server, Site};
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
 use crate::subject;
@@ -246,6 +247,7 @@ fn snapshot_that_does_not_fit_is_reported_and_arrives_when_space_is_freed() -> R
     let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, &dir].map(str::to_owned);
     cluster.launch_with_wrapper(2, &wrapper)?;
     assert_logs(&mut cluster, 2, "the leader's snapshot does not fit on this disk");
+    assert_logs(&mut cluster, 2, "cannot catch up. Free space on the disk, or enlarge it\"");
     assert_logs(&mut cluster, leader, "a snapshot does not fit on the disk of a member");
 
     std::fs::remove_file(format!("/proc/{}/root{dir}/filler", process(&mut cluster, 2).id()))?;
@@ -272,6 +274,48 @@ fn stale_member_does_not_stop_or_join_a_new_cluster() -> Result<()> {
         cluster.members().iter_mut().all(|member| member.process().is_some_and(Process::is_running)),
         "a member exited"
     );
+    Ok(())
+}
+
+#[test]
+fn advice_for_a_removed_member_keeps_its_data() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("lost-member")?);
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
+    put(cluster.clients()[2], "old")?;
+    cluster.stop(2)?;
+    // The removal deletes the directory that it finds.
+    let (detached, data) = (move_away(&mut cluster, 2)?, cluster.members()[2].dir().join("data"));
+    std::fs::create_dir(&data)?;
+    let member = cluster.remove(2)?;
+    std::fs::rename(&detached, &data)?;
+    let flags = member.flags();
+    let exit = binary.run(&flags.iter().map(String::as_str).collect::<Vec<_>>(), HANG_TIMEOUT)?;
+    assert!(exit.output.concat().contains("to bring it back, move its data directory away"), "{exit:?}");
+
+    std::fs::rename(&data, &detached)?;
+    cluster.add(Some(member))?;
+    assert!(has_key(cluster.clients()[2], "old")?);
+    assert_kept(binary, &detached, "old")
+}
+
+/// Moves the data directory of a stopped member away, and returns its new path.
+pub(crate) fn move_away(cluster: &mut Cluster, index: usize) -> Result<PathBuf> {
+    let [data, kept] = ["data", "kept"].map(|name| cluster.members()[index].dir().join(name));
+    std::fs::rename(data, &kept)?;
+    Ok(kept)
+}
+
+/// Checks that a server which is restored from an export of the data directory `kept` has `key`.
+pub(crate) fn assert_kept(binary: &Binary, kept: &Path, key: &str) -> Result<()> {
+    let site = Site::new("kept")?;
+    let [kept, file, data] =
+        [kept, &kept.with_extension("db"), &site.data_dir()].map(|path| path.display().to_string());
+    for args in [&["export", &kept, &file][..], &["restore", &file, "--data-dir", &data]] {
+        let exit = binary.run(&[&["utl", "snapshot"], args].concat(), HANG_TIMEOUT)?;
+        assert!(exit.status.success(), "{exit:?}");
+    }
+    let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
+    assert!(has_key(server.client(), key)?, "{kept} lacks the key {key:?}");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
-use crate::lost_member::{OTHER_FOUNDING, assert_logs, count, has_key, put, wipe};
+use crate::lost_member::{OTHER_FOUNDING, assert_kept, assert_logs, count, has_key, move_away, put, wipe};
 use crate::subject;
 
 /// Logged by an empty member that has met a restored one.
@@ -117,27 +117,34 @@ fn emptied_members_of_a_cluster_with_another_token_wait_or_are_repaired() -> Res
     assert_logs(&mut cluster, 0, "serving peer traffic");
     (1..3).try_for_each(|index| cluster.launch(index))?;
     assert_logs(&mut cluster, 0, "lists its peer URL under other IDs");
+    assert_logs(&mut cluster, 0, "stop all members of the old one, and move every data directory away");
     assert_all_have(&mut cluster, "first")?;
 
     // Two members start empty while the third is running.
     (0..2).try_for_each(|index| wipe(&mut cluster, index))?;
     for index in 0..2 {
         cluster.launch(index)?;
-        assert_logs(&mut cluster, index, "To found a new cluster instead");
+        assert_logs(&mut cluster, index, "stop its members and move their data directories away");
         assert_logs(&mut cluster, index, "repair from peers started");
     }
     assert_eq!(count(&mut cluster, 2, "ID mismatch"), 0, "start scripts delete the data after this text");
 
     // These are the steps that the message gives. The member with the data is kept apart when it returns.
-    cluster.kill(2)?;
-    (0..2).try_for_each(|index| wipe(&mut cluster, index))?;
+    (0..3).try_for_each(|index| cluster.kill(index))?;
+    (0..2).try_for_each(|index| move_away(&mut cluster, index).map(drop))?;
     (0..2).try_for_each(|index| cluster.launch(index))?;
     (0..2).try_for_each(|index| cluster.wait_ready(index))?;
     assert!(!has_key(cluster.clients()[0], "first")?);
     cluster.launch(2)?;
     assert_logs(&mut cluster, 2, OTHER_FOUNDING);
     assert_eq!(count(&mut cluster, 2, "ID mismatch"), 0, "start scripts delete the data after this text");
-    Ok(())
+
+    // When its directory is moved away too, it joins the new cluster, and the old data can still be saved.
+    cluster.kill(2)?;
+    let kept = move_away(&mut cluster, 2)?;
+    cluster.launch(2)?;
+    cluster.wait_ready(2)?;
+    assert_kept(binary, &kept, "first")
 }
 
 /// Returns three stopped members with empty data directories, a snapshot with the key `first`, and another

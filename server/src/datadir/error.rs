@@ -93,7 +93,8 @@ pub enum DataDirError {
     /// There is no member, but the WAL directory in the second field holds segments.
     #[error(
         "WAL directory {1} holds the WAL of a member, but {0} holds no member; to keep the data, mount or \
-         move back that directory; to discard the data, run `rm {1}/????????????????.walseg` and start again"
+         move back that directory; to start without the data, set the WAL aside with \
+         `cd '{1}' && mkdir old-wal && mv *.walseg *.stamp old-wal`"
     )]
     LeftoverWal(PathBuf, PathBuf),
     /// The WAL directory in the second field was created with another member directory.

@@ -69,8 +69,8 @@ pub(super) async fn wait_for_exit_reason(thread: &ReplicaThread, signals: &Signa
 fn start_over_as(listing: Listing, dir: &DataDir, log: &Logger) -> ! {
     log.warn(
         "this member started empty, but a cluster with data lists its peer URL under other IDs; restarting to \
-         rejoin that cluster. To found a new cluster instead, first stop all members of the old one, and then start \
-         the new members with empty data directories",
+         rejoin that cluster. To found a new cluster instead, first stop all members of the old one, and move every \
+         data directory away",
         &[
             ("cluster-id", &format!("{:x}", listing.cluster)),
             ("local-member-id", &format!("{:x}", listing.member)),

@@ -20,8 +20,9 @@ pub(crate) fn log_data_loss(log: &Logger, local_id: MemberId, peer: Option<Membe
     let source = peer.map_or_else(|| "bootstrap".to_owned(), |peer| format!("peer {peer:x}"));
     log.warn(
         "this member has run before but its data is gone; it does not vote until the leader has repaired it, \
-         which needs all other voting members to be running. To found a new cluster instead, start with empty data \
-         directories, and either name other peer URLs in --initial-cluster or first stop all members of the old one",
+         which needs all other voting members to be running. To found a new cluster instead, stop its members and \
+         move their data directories away, and either name other peer URLs in --initial-cluster or also stop all \
+         members of the old one",
         &[("local-member-id", &format!("{local_id:x}")), ("detected-by", &source)],
     );
 }
