@@ -149,12 +149,11 @@ pub enum Error {
     /// A chain is not removed, because nothing shows what it holds.
     #[error(
         "chain {0} is not removed, because its end cannot be read, so it may be a backup that you need: {1}. \
-         Make it readable. If you are sure that it is of no use, delete the folder chain-{0:06} of the target \
-         yourself"
+         Make it readable, or move the folder chain-{0:06} out of the target and keep it"
     )]
     UnreadableChain(u32, String),
     /// A chain is not removed, because no other has a snapshot.
-    #[error("chain {0} is the only backup in this target. If you no longer need it, delete the whole target")]
+    #[error("chain {0} is not removed, because it is the only backup in this target")]
     OnlyBackup(u32),
     /// A chain is not removed, because the others are backups of a store that was never written to.
     #[error(

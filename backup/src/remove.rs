@@ -61,7 +61,12 @@ impl<'a> Removal<'a> {
                  have not been checked; `kontiki backup verify` does that."
             );
             if timeline::of(other) != timeline::of(&self.chain) {
-                text += "\nThe store may have been emptied or replaced between them, so the data may exist nowhere else.";
+                text += &format!(
+                    "\nThe store may have been emptied or replaced between them, so the data may exist nowhere else. To \
+                     keep its last state, first run `kontiki backup restore --from {} --chain {} --snapshot-file NEW_FILE`.",
+                    self.target.url(),
+                    self.chain.number
+                );
             }
         }
         text

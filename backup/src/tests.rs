@@ -439,6 +439,22 @@ fn chain_without_an_intact_segment_is_not_removed() {
 }
 
 #[test]
+fn chain_that_is_moved_away_as_advised_can_still_be_restored() {
+    let (backup, elsewhere) = (Backup::new(), tempfile::tempdir().unwrap());
+    backup.add_chain();
+    backup.edit(&backup.chain.segments.last().unwrap().path(), Vec::clear);
+    let advice = backup.removal(1).err().unwrap().to_string();
+    let folder = advice.split_once("move the folder ").and_then(|(_, rest)| rest.split(' ').next()).unwrap();
+    fs::rename(backup.dir.path().join(folder), elsewhere.path().join(folder)).unwrap();
+    assert_eq!(block_on(list(&backup.target)).unwrap().len(), 1);
+
+    let (target, file) =
+        (Target::open(elsewhere.path().to_str().unwrap()).unwrap(), tempfile::tempfile().unwrap());
+    let rebuilt = block_on(rebuild(&target, RestorePoint::Revision(7), None, &file, &mut |_, _, _| {}));
+    assert_eq!(rebuilt.unwrap().revision, 7);
+}
+
+#[test]
 fn verify_and_history_use_what_the_given_keys_can_read() {
     let rotated = || Backup::encoded(|revision| keys(if revision < 6 { "first" } else { "second" }).0);
     let search = |backup: &Backup, key: &str| {

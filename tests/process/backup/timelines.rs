@@ -3,7 +3,7 @@
 use anyhow::Result;
 use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Server;
+use kontiki_tests::harness::server::{Server, Site};
 
 use super::{Check, PROGRESS_TIMEOUT, Variant};
 
@@ -47,12 +47,26 @@ fn member_that_comes_back_empty_does_not_displace_the_backup() -> Result<()> {
     assert!(!succeeded && output.contains("Stop the backup process"), "a chain in use was removed: {output}");
     let (succeeded, output) = check.try_command("remove", &["--chain=1"])?;
     assert!(!succeeded && output.contains("--yes"), "a chain was removed without confirmation: {output}");
+    let advice = output.split('`').find_map(|text| text.strip_prefix("kontiki backup restore "));
+    let kept = scratch.path().join("kept.db").display().to_string();
+    let advice = advice.expect("a command saves the chain").replace("NEW_FILE", &kept);
+    let args: Vec<_> = ["backup", "restore"].into_iter().chain(advice.split(' ')).collect();
+    let saved = check.tool.run(&args, PROGRESS_TIMEOUT)?;
+    assert!(saved.status.success(), "{saved:?}");
     assert!(check.command("remove", &["--chain=1", "--yes"])?.contains("/chain-000001/snapshot-"));
+    let site = Site::new("backup-kept")?;
+    let data_dir = site.data_dir().display().to_string();
+    check.tool.run(&["utl", "snapshot", "restore", &kept, "--data-dir", &data_dir], PROGRESS_TIMEOUT)?;
+    let restored = Server::start_at(&check.tool, site, &[]).map_err(|(error, _)| error)?;
+    let header = expect_ok(Client::open(restored.client())?.status())?.header.unwrap_or_default();
+    assert!(header.revision >= lost.revision, "the saved file ends at revision {}", header.revision);
     backup.wait("the end of the alert", || backup.metric("abandoned_chains") == Some(0.0))?;
     check.stop(backup)?;
     check.command("restore", &[&file])?;
     let (succeeded, output) = check.try_command("remove", &["--chain=2", "--yes"])?;
     assert!(!succeeded && output.contains("the only backup"), "the only backup was removed: {output}");
+    assert!(!output.contains("delete"), "the advice destroys the only backup: {output}");
+    check.command("restore", &[&file, "--overwrite"])?;
     Ok(())
 }
 
