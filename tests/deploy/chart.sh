@@ -319,6 +319,20 @@ check_restore() {
   expect_value colour red
 }
 
+# A pod with the data of another cluster waits, and that data can still be saved after it has joined.
+check_volume_of_another_cluster() {
+  local volume=$scratch/claims/data-kontiki-2
+  stop_pod kontiki-2
+  rm -r "$volume/restore-1"
+  mv "$volume/data" "$volume/restore-1"
+  expect_waiting kontiki-2 "this volume belongs to the cluster .* rename this pod's data directory"
+  mv "$volume/restore-1" "$volume/renamed"
+  start_members kontiki-2
+  expect_value colour red
+  "$server" utl snapshot export "$volume/renamed" "$scratch/renamed.db"
+  grep -q mistake "$scratch/renamed.db" || fail "the renamed directory lacks the last write of its cluster"
+}
+
 # If the Job has not restored anything, the members must not found an empty cluster.
 check_failed_restore() {
   local pod
@@ -343,6 +357,7 @@ add_host backup 10.0.0.20
 start_backup
 check_dashboard
 check_restore
+check_volume_of_another_cluster
 check_failed_restore
 trap - EXIT
 kill -KILL $(jobs -pr)

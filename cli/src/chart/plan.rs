@@ -49,8 +49,9 @@ pub(crate) enum Obstacle {
     )]
     NoCluster,
     #[error(
-        "this volume belongs to the cluster {ours:x}, but the other pods run the cluster {theirs:x}. Find out \
-         which has the right data, and replace the volumes of the other."
+        "this volume belongs to the cluster {ours:x}, but the other pods run the cluster {theirs:x}. Either may \
+         have the only copy of your keys, so delete no volume. If the other pods have them, rename this pod's \
+         data directory, as the Helm guide describes."
     )]
     OtherCluster { ours: u64, theirs: u64 },
 }
