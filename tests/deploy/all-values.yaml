@@ -40,7 +40,7 @@ backup:
   extraVolumeMounts: [{name: bucket-ca, mountPath: /etc/bucket}]
 restore:
   identitySecret: backup-key
-  extraArgs: [--mark-compacted]
+  extraArgs: [--allow-older-users]
 monitoring:
   enabled: true
   labels: {release: prometheus}

@@ -87,6 +87,11 @@ check_manifests() {
   ! grep runbook_url "$scratch/rendered" || fail "the alerts have links without monitoring.runbookBaseUrl"
   validate --set=tls.source=existingSecrets --set=tls.existingSecrets.{server=a,peer=b,client=c}
   validate --values tests/deploy/all-values.yaml --set=restore.{running=true,token=a,time=2026-01-31T12:00:00Z}
+  local restore=(--set restore.running=true,restore.token=a,backup.url=s3://a)
+  validate "${restore[@]}" --set restore.autoBumpRevision=null
+  grep -q -e --auto-bump-revision "$scratch/rendered" || fail "the values of an earlier chart keep the revision"
+  validate "${restore[@]}" --set restore.autoBumpRevision=false
+  ! grep -e --auto-bump-revision "$scratch/rendered" || fail "restore.autoBumpRevision cannot be turned off"
   mkdir -p "$scratch/parent/charts"
   cp -r "$chart" "$scratch/parent/charts/kontiki"
   echo '{apiVersion: v2, name: parent, version: 1.0.0,
@@ -296,8 +301,7 @@ check_restore() {
   rejects "no volume to restore into" upgrade --set restore.running=true,restore.token=restore-1
   kubectl get statefulset kontiki -o json |
     jq '.spec.volumeClaimTemplates[0] | .metadata.name = "data-kontiki-0"' | kubectl create --filename -
-  upgrade --set "restore.running=true,restore.token=restore-1,restore.revision=$wanted" \
-    --set 'restore.extraArgs={--auto-bump-revision}'
+  upgrade --set "restore.running=true,restore.token=restore-1,restore.revision=$wanted"
   [ "$(kubectl get statefulset kontiki -o jsonpath='{.spec.replicas}')" = 0 ] || fail "the members keep running"
   rejects NotFound kubectl get deployment kontiki-backup
   for pod in backup "${members[@]}"; do stop_pod "$pod"; done
@@ -308,6 +312,8 @@ check_restore() {
   start_controller
   start_members "${members[@]}"
   expect_value colour green
+  # A watcher that has seen the mistake must learn that it has to read its keys again.
+  rejects "required revision has been compacted" client kontiki.store.svc:2379 get colour --rev "$((revision + 1))"
 
   # The restored cluster has a new ID. It is backed up too, and can repair a member.
   kubectl get deployment kontiki-backup -o yaml | grep -e --new-cluster-id= || fail "the backup lacks the new ID"

@@ -151,6 +151,9 @@ restore:
   # The point to restore: either a revision, or a time such as 2026-01-31T12:00:00Z. The default is the newest state.
   revision: 0
   time: ""
+  # Start above every revision that the backup has seen, so that watchers and caches read their keys again. Turn this
+  # off only to give --bump-revision in extraArgs, or if no client has seen a revision of the cluster.
+  autoBumpRevision: true
   # For an encrypted backup, the name of a Secret whose key `identity` holds the private age key.
   identitySecret: ""
   # Further flags of `kontiki backup restore`.

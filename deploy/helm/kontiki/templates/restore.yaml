@@ -41,6 +41,10 @@ spec:
             - --initial-advertise-peer-urls={{ $peerUrl }}
             - --initial-cluster={{ $name }}-0={{ $peerUrl }}
             - --initial-cluster-token={{ $token }}
+            {{- /* The value is absent after an upgrade from an earlier chart with --reuse-values. */}}
+            {{- if ne (toString $restore.autoBumpRevision) "false" }}
+            - --auto-bump-revision
+            {{- end }}
             {{- if $restore.identitySecret }}
             - --identity=/etc/kontiki/age/identity
             {{- end }}
