@@ -12,6 +12,7 @@ use super::settings::SettingsError;
 use crate::backup_source::FutureTime;
 use crate::confirm::NotConfirmed;
 use crate::new_file::NewFileError;
+use crate::output::shell_word;
 use crate::utl::export::ExportToolError;
 use crate::utl::restore::RestoreError;
 
@@ -39,6 +40,14 @@ pub(crate) enum RecoverError {
     Running(DataDirError),
     #[error("a restore into {0} was interrupted while it moved the old data. Run that restore again")]
     InterruptedMove(PathBuf),
+    #[error(
+        "the WAL is missing, because {wal} does not exist, so nothing was changed. The settings may be wrong. Check \
+         that they have the member's --wal-dir, and that this volume is mounted. Only if the WAL is lost, run this \
+         command, and then repeat the restore:\n  mkdir -p {path} && chown --reference={owner} {path}",
+        path = shell_word(.wal),
+        owner = shell_word(.member)
+    )]
+    WalMissing { wal: PathBuf, member: PathBuf },
     #[error("{path} is not a valid {format}: {reason}")]
     Malformed { path: PathBuf, format: &'static str, reason: String },
     #[error("{0} has format version {1}, which this release cannot read. Use the same release on all hosts")]

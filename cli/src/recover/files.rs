@@ -31,6 +31,9 @@ pub(super) struct Summary {
     /// The member as the settings of the host describe it.
     pub member: Member,
     pub data: Data,
+    /// The member's WAL directory, if it does not exist.
+    #[serde(default)]
+    pub missing_wal: Option<String>,
 }
 
 /// The result of exporting a member.

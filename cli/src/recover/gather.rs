@@ -22,6 +22,8 @@ pub(super) struct Findings {
     pub summarized: Vec<Member>,
     pub sources: Vec<Source>,
     pub unreadable: Vec<Unreadable>,
+    /// The names of the members whose WAL directory does not exist, each with that directory.
+    pub missing_wals: Vec<(String, String)>,
     /// The highest revision that a backup has seen in any of its chains.
     pub backup_revision: i64,
 }
@@ -74,6 +76,7 @@ impl Findings {
 
     fn add_summary(&mut self, summary: Summary, path: &Path) {
         let name = summary.member.name.clone();
+        self.missing_wals.extend(summary.missing_wal.map(|wal| (name.clone(), wal)));
         match summary.data {
             Data::Exported(contents) => {
                 self.sources.push(Source { name, kind: Kind::Member(export_path(path)), contents });

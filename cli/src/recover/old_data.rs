@@ -4,6 +4,7 @@
 //! may not read are errors, because the data is then probably intact and must not pass for lost.
 
 use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use server::config::Config;
 use server::datadir::{DataDirError, DirState, inspect, member_dir};
@@ -11,6 +12,7 @@ use storage::disk::FileName;
 use tempfile::TempDir;
 
 use super::error::RecoverError;
+use super::set_aside::{IDENTITY, default_wal};
 use crate::utl::member::{DirArgs, StoppedMember};
 
 pub(super) enum OldData {
@@ -22,8 +24,6 @@ pub(super) enum OldData {
 /// A member that is open and locked.
 pub(super) struct OldMember {
     pub member: StoppedMember,
-    /// A sentence that says so if the WAL directory does not exist.
-    pub missing_wal: Option<String>,
     /// The empty directory that stands in for a missing WAL directory, so that the checkpoint can be read.
     _empty_wal: Option<TempDir>,
 }
@@ -34,28 +34,28 @@ pub(super) fn open(config: &Config) -> Result<OldData, RecoverError> {
         return Ok(OldData::Lost(format!("{} holds no member", config.data_dir.display())));
     }
     let mut dirs = DirArgs { data_dir: config.data_dir.clone(), wal_dir: config.wal_dir.clone() };
-    let default_wal = member_dir(&config.data_dir).join(FileName::Wal(0).path()).with_file_name("");
-    let wal = config.wal_dir.as_ref().unwrap_or(&default_wal);
     let mut empty_wal = None;
-    let mut missing_wal = None;
-    if matches!(wal.try_exists(), Ok(false)) {
+    if missing_wal(config).is_some() {
         let empty = tempfile::tempdir().map_err(RecoverError::io("write to", &std::env::temp_dir()))?;
         dirs.wal_dir = Some(empty.path().to_owned());
         empty_wal = Some(empty);
-        missing_wal = Some(format!(
-            "The WAL directory {} does not exist. Check the settings, and that its volume is mounted.",
-            wal.display()
-        ));
     }
     match StoppedMember::open(&dirs) {
-        Ok(member) => {
-            Ok(OldData::Readable(Box::new(OldMember { member, missing_wal, _empty_wal: empty_wal })))
-        }
+        Ok(member) => Ok(OldData::Readable(Box::new(OldMember { member, _empty_wal: empty_wal }))),
         Err(error @ DataDirError::Locked(..)) => Err(RecoverError::Running(error)),
         Err(error) if may_be_intact(&error) => Err(error.into()),
         // The inspection explains a missing identity file better than the failure to open it does.
         Err(error) => Ok(OldData::Lost(found.err().unwrap_or(error).to_string())),
     }
+}
+
+/// Returns the WAL directory of `config` if it does not exist, although there is a member. The files do not show whether
+/// the WAL is lost, or whether the settings lack `--wal-dir`.
+pub(super) fn missing_wal(config: &Config) -> Option<PathBuf> {
+    let member = member_dir(&config.data_dir);
+    let has_member = member.join(IDENTITY).exists() || member.join(FileName::Index.path()).exists();
+    let wal = config.wal_dir.clone().unwrap_or_else(|| default_wal(&config.data_dir));
+    (has_member && matches!(wal.try_exists(), Ok(false))).then_some(wal)
 }
 
 /// Returns whether `error` is about the settings or the permissions, and not about the data.

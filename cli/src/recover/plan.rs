@@ -73,6 +73,7 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
     let point = restore_point(args.to_revision, args.to_time)?;
     let findings = Findings::gather(&args.sources, point, &args.identity)?;
     show(&report::sources(&findings))?;
+    findings.missing_wals.iter().try_for_each(|(name, wal)| show(&report::missing_wal(name, wal)))?;
     let foundings = rank::foundings(&findings.sources);
     if foundings.len() > 1 {
         foundings.iter().try_for_each(|founding| show(&report::founding(founding)))?;

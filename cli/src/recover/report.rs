@@ -20,6 +20,8 @@ pub(super) const UNKNOWN_REVISION: &str = "No member shows which revision its cl
 
 /// Returns a table of all sources.
 pub(super) fn sources(findings: &Findings) -> String {
+    let lacks_wal = |name: &str| findings.missing_wals.iter().any(|(member, _)| member == name);
+    let state_of = |name: &str, state| if lacks_wal(name) { "WAL missing" } else { state };
     let mut rows = Vec::new();
     for Source { name, contents, .. } in &findings.sources {
         rows.push(vec![
@@ -29,12 +31,12 @@ pub(super) fn sources(findings: &Findings) -> String {
             contents.last_entry.map_or("-".into(), |last| last.index.to_string()),
             contents.revision.to_string(),
             contents.keys.to_string(),
-            state(contents).into(),
+            state_of(name, state(contents)).into(),
         ]);
     }
     for Unreadable { name, .. } in &findings.unreadable {
-        let cells =
-            [printable(name.as_bytes()).as_str(), "-", "-", "-", "-", "-", "no data"].map(String::from);
+        let state = state_of(name, "no data");
+        let cells = [printable(name.as_bytes()).as_str(), "-", "-", "-", "-", "-", state].map(String::from);
         rows.push(cells.into());
     }
     table(&["SOURCE", "FOUNDING", "TERM", "INDEX", "REVISION", "KEYS", "STATE"], &[2, 3, 4, 5], rows)
@@ -48,6 +50,15 @@ fn state(contents: &Contents) -> &'static str {
     } else {
         "damaged"
     }
+}
+
+/// Returns the advice for the member `name`, whose WAL directory `wal` does not exist.
+pub(super) fn missing_wal(name: &str, wal: &str) -> String {
+    format!(
+        "The WAL of {name} is missing, because {wal} does not exist. The member may be intact, and its settings may \
+         be wrong. Check that they have its --wal-dir and that this volume is mounted, and then summarize {name} \
+         again with --overwrite."
+    )
 }
 
 /// Returns the evidence by which the operator recognizes `founding`.

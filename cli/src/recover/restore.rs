@@ -55,12 +55,17 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
     }
 
     let mut old = old_data::open(&config)?;
+    // A part of the files cannot be examined, and the run that began to move them has examined them all.
+    let is_examined = set_aside::is_interrupted(&config.data_dir, config.wal_dir.as_deref());
+    // The WAL may be elsewhere. The restore would then overlook its writes, and separate the member from it.
+    if let Some(wal) = old_data::missing_wal(&config).filter(|_| !is_examined) {
+        return Err(RecoverError::WalMissing { wal, member: member_dir(&config.data_dir) });
+    }
     if let OldData::Readable(old) = &mut old {
         if old.member.dir.identity().cluster_id == new_member.cluster_id() {
             return Err(RecoverError::AlreadyRestored(config.data_dir));
         }
-        // A part of the files cannot be examined, and the run that began to move them has examined them all.
-        if !set_aside::is_interrupted(&config.data_dir, config.wal_dir.as_deref()) {
+        if !is_examined {
             check_revision(&mut old.member, &config.data_dir, &plan)?;
         }
     }

@@ -19,12 +19,13 @@ use std::path::{Path, PathBuf};
 
 use server::datadir::member_dir;
 use storage::deletion::rename_without_replacing;
+use storage::disk::FileName;
 
 use super::error::RecoverError;
 
 const PREFIX: &str = "before-restore.";
 const UNFINISHED: &str = "before-restore.part";
-const IDENTITY: &str = "identity";
+pub(super) const IDENTITY: &str = "identity";
 
 /// The extensions of the files that Kontiki and etcd keep in a WAL directory, which may hold other files too.
 const WAL_EXTENSIONS: [&str; 6] = ["walseg", "spare", "stamp", "wal", "broken", "tmp"];
@@ -48,6 +49,13 @@ pub(super) fn move_old_files(data_dir: &Path, wal_dir: Option<&Path>) -> Result<
         destinations.extend(move_entries(wal, &names, &wal.join(UNFINISHED))?);
     }
     Ok(destinations)
+}
+
+/// Returns the WAL directory of a member in `data_dir` that has no `--wal-dir`.
+pub(super) fn default_wal(data_dir: &Path) -> PathBuf {
+    let mut path = member_dir(data_dir).join(FileName::Wal(0).path());
+    path.pop();
+    path
 }
 
 /// Returns whether a part of the member's files has been moved.

@@ -18,9 +18,9 @@ use storage::disk::{Disk, FileName};
 use super::error::RecoverError;
 use super::files::{Data, JsonFile, Summary, create_directory};
 use super::old_data::{self, OldData, OldMember};
-use super::set_aside;
 use super::settings::{SettingsArgs, local_member};
 use super::source::{Contents, Member, modified_ms, read_error};
+use super::{report, set_aside};
 use crate::new_file::NewFile;
 use crate::output::note;
 use crate::utl::export::{self, ExportToolError};
@@ -50,11 +50,15 @@ pub(super) fn run(args: &SummarizeArgs) -> Result<String, RecoverError> {
     NewFile::check(&path, args.overwrite)?;
     let old = old_data::open(&config)?;
     create_directory(&args.out)?;
-    let data = match old {
+    let mut data = match old {
         OldData::Readable(mut old) => export_data(&mut old, &export_path(&path), args.overwrite)?,
         OldData::Lost(reason) => Data::Lost(reason),
     };
-    let summary = Summary { member: local_member(&config), data };
+    let missing_wal = old_data::missing_wal(&config).map(|wal| wal.display().to_string());
+    if missing_wal.is_some() {
+        blame_missing_wal(&mut data);
+    }
+    let summary = Summary { member: local_member(&config), data, missing_wal };
     summary.write(NewFile::create(&path, args.overwrite)?)?;
 
     let mut lines = Vec::new();
@@ -63,6 +67,7 @@ pub(super) fn run(args: &SummarizeArgs) -> Result<String, RecoverError> {
             lines.push(format!("{} has revision {}.", config.name, contents.revision));
             lines.extend(contents.losses.iter().cloned());
         }
+        Data::Lost(_) if summary.missing_wal.is_some() => {}
         Data::Lost(reason) => {
             lines.push(format!("{} has no data: {reason}.", config.name));
             lines.push(
@@ -76,8 +81,22 @@ pub(super) fn run(args: &SummarizeArgs) -> Result<String, RecoverError> {
             }
         }
     }
+    lines.extend(summary.missing_wal.iter().map(|wal| report::missing_wal(&config.name, wal)));
     lines.push(format!("Wrote {}.\n", path.display()));
     Ok(lines.join("\n"))
+}
+
+/// Corrects the description of `data`, which was read without a WAL directory and therefore seems damaged.
+fn blame_missing_wal(data: &mut Data) {
+    match data {
+        Data::Lost(reason) => *reason = "its WAL is missing".into(),
+        Data::Exported(contents) => {
+            contents.losses.retain(|loss| loss != export::WAL_DAMAGED);
+            contents
+                .losses
+                .insert(0, "Any writes after this revision are MISSING, because the WAL is.".into());
+        }
+    }
 }
 
 /// Returns the path of the export that belongs to the summary at `summary`.
@@ -97,7 +116,6 @@ fn export_data(old: &mut OldMember, path: &Path, overwrite: bool) -> Result<Data
     let file = File::open(path).map_err(RecoverError::io("read", path))?;
     let mut contents =
         Contents::read(&file, &summary).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))?;
-    contents.losses.extend(old.missing_wal.clone());
     let id = old.member.dir.identity().member_id;
     if is_named_as_corrupt(&file, id).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))? {
         contents.losses.push("A CORRUPT alarm says that the data of this member may be wrong.".into());

@@ -419,7 +419,7 @@ fn every_loss_is_named() {
         summarized.extend(
             sources.iter().filter(|source| source.is_member()).flat_map(|source| hosts(&source.name)),
         );
-        let findings = Findings { summarized, sources, unreadable, backup_revision: 0 };
+        let findings = Findings { summarized, sources, unreadable, ..Findings::default() };
         let foundings = rank::foundings(&findings.sources);
         let choice =
             rank::choose(&foundings, Limits { founding: Some("a00000001"), ..Limits::default() }).unwrap();
@@ -487,7 +487,10 @@ fn files_of_version_1_are_read_and_written() {
         members: hosts("m2?"),
         ..member("m1", 2, 9, 5).contents
     };
-    assert_eq!(summary, Summary { member: hosts("m1").remove(0), data: Data::Exported(contents) });
+    assert_eq!(
+        summary,
+        Summary { member: hosts("m1").remove(0), data: Data::Exported(contents), missing_wal: None }
+    );
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("m1.summary");
     summary.write(NewFile::create(&path, false).unwrap()).unwrap();

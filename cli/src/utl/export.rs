@@ -33,7 +33,7 @@ const NEVER_WRITTEN: &str = "This member has never stored a key. If its cluster 
     them or has not received them yet.";
 const REFOUNDED: &str =
     "This member lost its data and founded a new cluster, but its old cluster still exists.";
-const WAL_DAMAGED: &str =
+pub(crate) const WAL_DAMAGED: &str =
     "The WAL is damaged. Any writes after this revision are MISSING, even if they were acknowledged.";
 const DIVERGED: &str =
     "This member's log conflicts with its leader's, so each may have writes that the other lacks.";
