@@ -199,7 +199,7 @@ hosts=(m1 m2)
 export ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379
 summarize
 kontiki recover plan "$scratch/backup" --to-revision "$earlier_revision" --out "$scratch/m1/recovery/plan" --yes >/dev/null
-restore_is_refused m1 'has reached revision'
+restore_is_refused m1 'has a write at revision'
 plan_without_backup --gone m3 --overwrite
 plan_says 'Unknown: m3 has no summary'
 restore

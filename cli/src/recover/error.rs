@@ -91,10 +91,10 @@ pub(crate) enum RecoverError {
     )]
     AlreadyRestored(PathBuf),
     #[error(
-        "{data_dir} has reached revision {reached}, but the sources of the plan end at {known}, so it has writes that \
-         the plan has not considered. Nothing was changed. Summarize every member again, and write a new plan"
+        "{data_dir} has a write at revision {written}, but the sources of the plan end at {known}. Nothing was \
+         changed. Summarize every member again with --overwrite, which keeps the earlier exports, and write a new plan"
     )]
-    UnseenWrites { data_dir: PathBuf, reached: i64, known: i64 },
+    UnseenWrites { data_dir: PathBuf, written: i64, known: i64 },
     #[error(
         "cannot find the revision of {0}, so nothing was changed. To restore in any case, move its contents away. \
          The cause is: {1}"

@@ -97,9 +97,9 @@ pub(crate) enum Command {
     /// Replace the data of the stopped member on this host with that of a plan.
     ///
     /// The command verifies the plan's snapshot first. It refuses a member that is running, or that
-    /// is ahead of the plan's sources. It moves the old data to member/before-restore.N in the data
-    /// directory, and gives the new files the owner of the directory. If the command is interrupted,
-    /// run it again.
+    /// has a later write than the plan's sources. It moves the old data to member/before-restore.N in
+    /// the data directory, and gives the new files the owner of the directory. If the command is
+    /// interrupted, run it again.
     #[command(verbatim_doc_comment, after_help = RESTORE_EXAMPLES)]
     #[command(override_usage = "kontiki recover restore [OPTIONS] <PLAN> [-- <SERVER FLAGS>...]")]
     Restore(restore::RestoreArgs),

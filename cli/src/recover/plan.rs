@@ -87,12 +87,14 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
     let choice = rank::choose(&foundings, limits)?;
     let membership =
         members::select(&findings.summarized, members::recorded(&choice.founding.sources), &args.gone)?;
+    // Clients may have seen the revision of the plan that this one corrects.
+    let replaced_revision = Plan::read(&args.out.join(PLAN_FILE)).map_or(0, |replaced| replaced.revision);
     let plan = Plan {
         source: choice.source.name.clone(),
         sha256: choice.source.contents.sha256.clone(),
         last_row_revision: choice.source.contents.last_row_revision,
         known_revision: findings.highest_revision(),
-        revision: safe_revision(findings.highest_revision()),
+        revision: safe_revision(findings.highest_revision().max(replaced_revision)),
         token: format!("restore-{:016x}", u64::from_le_bytes(server::lifecycle::random())),
         members: membership.members.clone(),
         losses: report::losses(&findings, &foundings, &choice, &membership),

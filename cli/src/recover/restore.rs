@@ -19,7 +19,7 @@ use super::error::RecoverError;
 use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, Plan};
 use super::old_data::{self, OldData};
 use super::settings::{SettingsArgs, local_member};
-use super::source::recorded_hash;
+use super::source::{last_write, recorded_hash};
 use super::{members, set_aside};
 use crate::output::note;
 use crate::utl::export::{self, ExportToolError};
@@ -61,12 +61,13 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
     if let Some(wal) = old_data::missing_wal(&config).filter(|_| !is_examined) {
         return Err(RecoverError::WalMissing { wal, member: member_dir(&config.data_dir) });
     }
+    let mut old_revision = None;
     if let OldData::Readable(old) = &mut old {
         if old.member.dir.identity().cluster_id == new_member.cluster_id() {
             return Err(RecoverError::AlreadyRestored(config.data_dir));
         }
         if !is_examined {
-            check_revision(&mut old.member, &config.data_dir, &plan)?;
+            old_revision = check_writes(&mut old.member, &config.data_dir, &plan)?;
         }
     }
     let mut has_begun = false;
@@ -80,13 +81,20 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
         let member = member_dir(&config.data_dir);
         become_owner_of(&member).map_err(RecoverError::io("act as the owner of", &member))
     });
-    result.map_err(|error| match error {
+    let mut report = result.map_err(|error| match error {
         error if has_begun => RecoverError::Unfinished(Box::new(error)),
         RecoverError::Restore(RestoreError::InvalidSnapshot(read::Error::HashMismatch { .. })) => {
             wrong_snapshot()
         }
         error => error,
-    })
+    })?;
+    if let Some(revision) = old_revision.filter(|revision| *revision >= plan.revision) {
+        report += &format!(
+            "An earlier restore had already given this member revision {revision}. If clients have connected since \
+             then, restart them, because their watches would not notice this restore.\n"
+        );
+    }
+    Ok(report)
 }
 
 /// Returns the member that `plan` makes of the one with the settings `config`.
@@ -109,17 +117,26 @@ fn new_member(plan: &Plan, plan_path: &Path, config: &Config) -> Result<NewMembe
     Ok(NewMember::from_flags(&flags, bump)?)
 }
 
-/// Checks that `old`, whose data directory is `data_dir`, has no later revision than the sources of `plan`.
-fn check_revision(old: &mut StoppedMember, data_dir: &Path, plan: &Plan) -> Result<(), RecoverError> {
-    match export::preview(old) {
-        Ok(summary) if summary.revision.0 > plan.known_revision => Err(RecoverError::UnseenWrites {
-            data_dir: data_dir.to_owned(),
-            reached: summary.revision.0,
-            known: plan.known_revision,
-        }),
-        Ok(_) | Err(ExportToolError::NothingLeft(_)) => Ok(()),
-        Err(error) => Err(RecoverError::UnknownRevision(data_dir.to_owned(), error)),
+/// Checks that `old`, whose data directory is `data_dir`, has no later write than the sources of `plan`. Returns its
+/// revision, if it has any data.
+fn check_writes(old: &mut StoppedMember, data_dir: &Path, plan: &Plan) -> Result<Option<i64>, RecoverError> {
+    let unknown = |error| RecoverError::UnknownRevision(data_dir.to_owned(), error);
+    let revision = match export::preview(old, None) {
+        Err(ExportToolError::NothingLeft(_)) => return Ok(None),
+        result => result.map_err(unknown)?.revision.0,
+    };
+    if revision > plan.known_revision {
+        // A restore raises the revision without a write, which only the rows show. The new data needs this room too.
+        let member = old.dir.path().to_owned();
+        let mut file = tempfile::tempfile_in(&member).map_err(RecoverError::io("write to", &member))?;
+        export::preview(old, Some(&mut file)).map_err(unknown)?;
+        let written = last_write(&file, revision).map_err(|error| RecoverError::Snapshot(member, error))?;
+        if written > plan.known_revision {
+            let known = plan.known_revision;
+            return Err(RecoverError::UnseenWrites { data_dir: data_dir.to_owned(), written, known });
+        }
     }
+    Ok(Some(revision))
 }
 
 /// Makes a thread that runs as root continue as the owner of `dir`, or of its nearest parent that exists. Threads that it

@@ -176,6 +176,27 @@ impl Contents {
     }
 }
 
+/// Returns the revision of the last write to a key in the snapshot in `file`, whose store is at `revision`. That is
+/// `revision` itself, unless a restore has skipped to it.
+pub(super) fn last_write(file: &File, revision: i64) -> Result<i64, Error> {
+    let len = file.metadata().map_err(read_error)?.len();
+    let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
+    let mut last_version = 0;
+    let mut is_skipped_to = false;
+    Database::open(&read_at, len, true)?.for_each_row("key", |row, value| {
+        let (main, ..) =
+            RowKey::parse(row).ok_or_else(|| Error::Corrupt("a revision is malformed".into()))?;
+        // The row that `--bump-revision` writes is empty.
+        if value.is_empty() {
+            is_skipped_to = main.0 == revision;
+        } else {
+            last_version = main.0;
+        }
+        Ok::<(), Error>(())
+    })?;
+    Ok(if is_skipped_to { last_version } else { revision })
+}
+
 /// Returns the SHA-256 hash at the end of the snapshot in `file`, in hexadecimal. It does not verify the hash.
 pub(super) fn recorded_hash(file: &File) -> Result<String, Error> {
     let offset = hashed_len(file.metadata().map_err(read_error)?.len())?;

@@ -169,8 +169,11 @@ fn listed_loss(exported: &Exported) -> Option<&LossReport> {
 }
 
 /// Returns the summary that an export of `member` with `--accept-data-loss` would print. A salvage uses the
-/// temporary directory, or memory if there is none.
-pub(crate) fn preview(member: &mut StoppedMember) -> Result<SourceSummary, ExportToolError> {
+/// temporary directory, or memory if there is none. The snapshot is written to `out`, if that is given.
+pub(crate) fn preview(
+    member: &mut StoppedMember,
+    out: Option<&mut dyn Write>,
+) -> Result<SourceSummary, ExportToolError> {
     let scratch_dir = tempfile::Builder::new().prefix("salvage.part-").tempdir().ok();
     let scratch: &mut dyn Disk = match &scratch_dir {
         Some(dir) => {
@@ -179,7 +182,7 @@ pub(crate) fn preview(member: &mut StoppedMember) -> Result<SourceSummary, Expor
         }
         None => &mut MemDisk::new(),
     };
-    Ok(export_member(member, true, scratch, None)?.1)
+    Ok(export_member(member, true, scratch, out)?.1)
 }
 
 /// Exports `member` to `out`, and checks that its store is the one that an operator would want.

@@ -53,7 +53,8 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         Instant::now(),
         &mut progress_printer(),
     )?;
-    let summary = (report.severity() != Some(Severity::OtherVersion)).then(|| export::preview(&mut member));
+    let summary =
+        (report.severity() != Some(Severity::OtherVersion)).then(|| export::preview(&mut member, None));
     let StoppedMember { dir, disk, lost_identity, .. } = member;
     let mut lines = Vec::new();
     for problem in &report.problems {
