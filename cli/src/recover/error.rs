@@ -48,6 +48,11 @@ pub(crate) enum RecoverError {
         owner = shell_word(.member)
     )]
     WalMissing { wal: PathBuf, member: PathBuf },
+    #[error(
+        "{0} already exists, and was left as it is. Add --overwrite to summarize the member again. An earlier export \
+         that differs from the new one is then kept under another name"
+    )]
+    SummaryExists(PathBuf),
     #[error("{path} is not a valid {format}: {reason}")]
     Malformed { path: PathBuf, format: &'static str, reason: String },
     #[error("{0} has format version {1}, which this release cannot read. Use the same release on all hosts")]
@@ -104,6 +109,14 @@ pub(crate) enum RecoverError {
         "{0}\nThe restore is unfinished, and the old data is kept. Remove the cause, and run the command again"
     )]
     Unfinished(Box<RecoverError>),
+}
+
+/// Returns what `error` has found, without the advice that follows a semicolon or a line break. That advice is for an
+/// operator who wants to start a server, and may be to discard the very files that a recovery must keep.
+pub(super) fn finding(error: &dyn std::error::Error) -> String {
+    let message = error.to_string();
+    let line = message.lines().next().unwrap_or_default();
+    line.split_once("; ").map_or(line, |(found, _)| found).to_owned()
 }
 
 impl RecoverError {

@@ -34,6 +34,19 @@ pub(super) struct Summary {
     /// The member's WAL directory, if it does not exist.
     #[serde(default)]
     pub missing_wal: Option<String>,
+    #[serde(default)]
+    pub set_aside: Vec<EarlierData>,
+}
+
+/// A member or an export that an earlier recovery has set aside on a host.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct EarlierData {
+    pub path: String,
+    /// The founding as `--founding` names it, or `None` if the data cannot be read.
+    pub founding: Option<String>,
+    pub revision: i64,
+    /// Complete sentences about the data, and the commands that make it a source.
+    pub description: String,
 }
 
 /// The result of exporting a member.

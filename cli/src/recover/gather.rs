@@ -8,7 +8,7 @@ use ::backup::{ChainSummary, Error, Identities, Rebuilt, RestorePoint, Target};
 use engine::snapshot::bbolt::read::hashed_len;
 
 use super::error::RecoverError;
-use super::files::{Data, JsonFile, Summary};
+use super::files::{Data, EarlierData, JsonFile, Summary};
 use super::source::{Contents, Kind, Member, Source, Unreadable, modified_ms};
 use super::summarize::export_path;
 use crate::backup_source::show_progress;
@@ -24,6 +24,8 @@ pub(super) struct Findings {
     pub unreadable: Vec<Unreadable>,
     /// The names of the members whose WAL directory does not exist, each with that directory.
     pub missing_wals: Vec<(String, String)>,
+    /// The name of each member that has a summary, with the data that earlier recoveries have set aside on its host.
+    pub set_aside: Vec<(String, Vec<EarlierData>)>,
     /// The highest revision that a backup has seen in any of its chains.
     pub backup_revision: i64,
 }
@@ -77,6 +79,7 @@ impl Findings {
     fn add_summary(&mut self, summary: Summary, path: &Path) {
         let name = summary.member.name.clone();
         self.missing_wals.extend(summary.missing_wal.map(|wal| (name.clone(), wal)));
+        self.set_aside.push((name.clone(), summary.set_aside));
         match summary.data {
             Data::Exported(contents) => {
                 self.sources.push(Source { name, kind: Kind::Member(export_path(path)), contents });

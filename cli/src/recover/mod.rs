@@ -10,8 +10,9 @@
 //! | `restore` | The plan and its snapshot | The member's directories | `restore`, `settings`, `old_data`, `set_aside` |
 //!
 //! The modules `rank`, `members` and `report` make the decisions, and do no I/O. The export and the restore themselves
-//! are those of `kontiki utl`.
+//! are those of `kontiki utl`. The module `earlier` lists the data that earlier runs have set aside.
 
+mod earlier;
 mod error;
 mod files;
 mod gather;

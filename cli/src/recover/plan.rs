@@ -74,6 +74,9 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
     let findings = Findings::gather(&args.sources, point, &args.identity)?;
     show(&report::sources(&findings))?;
     findings.missing_wals.iter().try_for_each(|(name, wal)| show(&report::missing_wal(name, wal)))?;
+    for (name, earlier) in &findings.set_aside {
+        report::set_aside(name, earlier).iter().try_for_each(|list| show(list))?;
+    }
     let foundings = rank::foundings(&findings.sources);
     if foundings.len() > 1 {
         foundings.iter().try_for_each(|founding| show(&report::founding(founding)))?;

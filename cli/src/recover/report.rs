@@ -2,6 +2,7 @@
 
 use ::backup::Time;
 
+use super::files::EarlierData;
 use super::gather::Findings;
 use super::members::Membership;
 use super::rank::{self, Choice, Founding, Limits, Rule, founding_name};
@@ -59,6 +60,14 @@ pub(super) fn missing_wal(name: &str, wal: &str) -> String {
          be wrong. Check that they have its --wal-dir and that this volume is mounted, and then summarize {name} \
          again with --overwrite."
     )
+}
+
+/// Returns the list of the `earlier` data on the host of the member `name`, unless there is none.
+pub(super) fn set_aside(name: &str, earlier: &[EarlierData]) -> Option<String> {
+    let lines: Vec<String> = earlier.iter().map(|data| data.description.replace('\n', "\n  ")).collect();
+    let heading =
+        format!("On the host of {name}, this data is set aside. A plan uses it only if you name it:");
+    (!lines.is_empty()).then(|| paragraph(&heading, &lines))
 }
 
 /// Returns the evidence by which the operator recognizes `founding`.
@@ -175,6 +184,15 @@ pub(super) fn losses(
     if findings.sources.iter().all(|source| source.contents.revision < findings.backup_revision) {
         losses
             .push(format!("Later writes, of which a backup has seen revision {}.", findings.backup_revision));
+    }
+    let founding = chosen.contents.founding_id.map(|_| founding_name(chosen.contents.cluster()));
+    let is_included = |data: &&EarlierData| {
+        founding.is_some() && data.founding == founding && data.revision <= chosen.contents.revision
+    };
+    for (name, earlier) in &findings.set_aside {
+        for data in earlier.iter().filter(|data| !(chosen.contents.is_intact() && is_included(data))) {
+            losses.push(format!("Any writes that only {} on the host of {name} has.", data.path));
+        }
     }
 
     let mut unknown = |name: &str, fact: &str| losses.push(format!("Unknown: {name} {fact}."));

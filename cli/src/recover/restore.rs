@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use engine::snapshot::bbolt::read;
@@ -20,7 +20,7 @@ use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, Plan};
 use super::old_data::{self, OldData};
 use super::settings::{SettingsArgs, local_member};
 use super::source::{last_write, recorded_hash};
-use super::{members, set_aside};
+use super::{earlier, members, report, set_aside};
 use crate::output::note;
 use crate::utl::export::{self, ExportToolError};
 use crate::utl::member::StoppedMember;
@@ -41,6 +41,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
     if config.force_new_cluster {
         return Err(RecoverError::ForcedStart);
     }
+    let plan_dir = path::absolute(&args.plan).map_err(RecoverError::io("find", &args.plan))?;
     let plan_path = args.plan.join(PLAN_FILE);
     let plan = Plan::read(&plan_path)?;
     let new_member = new_member(&plan, &plan_path, &config)?;
@@ -71,6 +72,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
         }
     }
     let mut has_begun = false;
+    let mut earlier_data = Vec::new();
     let result = new_member.replace(&snapshot, &snapshot_path, || {
         has_begun = true;
         for destination in set_aside::move_old_files(&config.data_dir, config.wal_dir.as_deref())? {
@@ -78,6 +80,8 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
         }
         // The new member needs the lock of the WAL directory.
         drop(old);
+        // The owner of the directory may not be allowed to read all old files.
+        earlier_data = earlier::members(&config, plan_dir.parent().unwrap_or(&plan_dir));
         let member = member_dir(&config.data_dir);
         become_owner_of(&member).map_err(RecoverError::io("act as the owner of", &member))
     });
@@ -88,6 +92,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
         }
         error => error,
     })?;
+    report.extend(report::set_aside(&config.name, &earlier_data).map(|list| list + "\n"));
     if let Some(revision) = old_revision.filter(|revision| *revision >= plan.revision) {
         report += &format!(
             "An earlier restore had already given this member revision {revision}. If clients have connected since \

@@ -65,13 +65,30 @@ pub(super) fn is_interrupted(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
 
 /// Returns the data directories that restores have set aside in `data_dir`.
 pub(super) fn list(data_dir: &Path) -> Vec<PathBuf> {
-    let member = member_dir(data_dir);
-    let names = entries(&member).unwrap_or_default();
+    subdirectories(&member_dir(data_dir))
+}
+
+/// Returns the subdirectories of `dir` into which restores have moved files.
+fn subdirectories(dir: &Path) -> Vec<PathBuf> {
+    let names = entries(dir).unwrap_or_default();
     names
         .iter()
         .filter(|name| name.to_string_lossy().starts_with(PREFIX))
-        .map(|name| member.join(name))
+        .map(|name| dir.join(name))
         .collect()
+}
+
+/// Returns the WAL directory of `old`, which is one of those that [`list`] returns. `wal_dir` is the value of `--wal-dir`.
+///
+/// A restore may have found only a member or only a WAL, so their numbers can differ. Their stamps show which belong
+/// together.
+pub(super) fn find_wal(old: &Path, wal_dir: Option<&Path>) -> Option<PathBuf> {
+    let mut stamps = entries(&member_dir(old)).unwrap_or_default();
+    stamps.retain(|name| Path::new(name).extension().is_some_and(|extension| extension == "stamp"));
+    let separate =
+        wal_dir.into_iter().flat_map(|wal| subdirectories(wal).into_iter().chain([wal.to_owned()]));
+    let mut stamped = separate.filter(|wal| stamps.iter().any(|stamp| wal.join(stamp).exists()));
+    stamped.next().or_else(|| Some(default_wal(old)).filter(|wal| wal.is_dir()))
 }
 
 /// Returns whether the files in `member` are those of a restore that has not ended. They have never served, and the
@@ -132,7 +149,7 @@ fn create_subdirectory(parent: &Path, path: &Path) -> Result<(), RecoverError> {
 }
 
 /// Returns the sorted names in `dir`, or none if it does not exist.
-fn entries(dir: &Path) -> Result<Vec<OsString>, RecoverError> {
+pub(super) fn entries(dir: &Path) -> Result<Vec<OsString>, RecoverError> {
     if matches!(dir.try_exists(), Ok(false)) {
         return Ok(Vec::new());
     }

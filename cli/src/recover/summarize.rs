@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use engine::offline::peers::read_peer_urls;
@@ -20,8 +20,8 @@ use super::files::{Data, JsonFile, Summary, create_directory};
 use super::old_data::{self, OldData, OldMember};
 use super::settings::{SettingsArgs, local_member};
 use super::source::{Contents, Member, modified_ms, read_error};
-use super::{report, set_aside};
-use crate::new_file::NewFile;
+use super::{earlier, report, set_aside};
+use crate::new_file::{NewFile, NewFileError};
 use crate::output::note;
 use crate::utl::export::{self, ExportToolError};
 use crate::utl::member::StoppedMember;
@@ -35,7 +35,7 @@ pub(crate) struct SummarizeArgs {
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 
-    /// Replace the files of an earlier run
+    /// Replace an earlier summary; its export is kept as NAME.earlier-N.db if the new one differs
     #[arg(long)]
     overwrite: bool,
 }
@@ -46,19 +46,33 @@ pub(super) fn run(args: &SummarizeArgs) -> Result<String, RecoverError> {
     if set_aside::is_interrupted(&config.data_dir, config.wal_dir.as_deref()) {
         return Err(RecoverError::InterruptedMove(config.data_dir));
     }
-    let path = args.out.join(format!("{}.summary", config.name.replace('/', "_")));
-    NewFile::check(&path, args.overwrite)?;
+    // The summary has commands that name this directory, and they must work wherever they are run.
+    let out = path::absolute(&args.out).map_err(RecoverError::io("find", &args.out))?;
+    let path = out.join(format!("{}.summary", earlier::file_stem(&config)));
+    let export = export_path(&path);
+    for path in [&path, &export] {
+        NewFile::check(path, args.overwrite).map_err(|error| match error {
+            NewFileError::Exists(path) => RecoverError::SummaryExists(path),
+            error => error.into(),
+        })?;
+    }
     let old = old_data::open(&config)?;
-    create_directory(&args.out)?;
+    create_directory(&out)?;
+    let kept = earlier::keep_export(&export)?;
     let mut data = match old {
-        OldData::Readable(mut old) => export_data(&mut old, &export_path(&path), args.overwrite)?,
+        OldData::Readable(mut old) => export_data(&mut old, &export, args.overwrite)?,
         OldData::Lost(reason) => Data::Lost(reason),
     };
+    if let Some(kept) = kept {
+        earlier::remove_duplicate(&kept, &export)?;
+    }
+    let mut set_aside = earlier::members(&config, &out);
+    set_aside.extend(earlier::exports(&export)?);
     let missing_wal = old_data::missing_wal(&config).map(|wal| wal.display().to_string());
     if missing_wal.is_some() {
         blame_missing_wal(&mut data);
     }
-    let summary = Summary { member: local_member(&config), data, missing_wal };
+    let summary = Summary { member: local_member(&config), data, missing_wal, set_aside };
     summary.write(NewFile::create(&path, args.overwrite)?)?;
 
     let mut lines = Vec::new();
@@ -73,15 +87,10 @@ pub(super) fn run(args: &SummarizeArgs) -> Result<String, RecoverError> {
             lines.push(
                 "If a volume is not mounted, mount it, and run this command again with --overwrite.".into(),
             );
-            for earlier in set_aside::list(&config.data_dir) {
-                let path = earlier.display();
-                lines.push(format!(
-                    "To use the data from before a restore, run `kontiki utl snapshot export` on {path}."
-                ));
-            }
         }
     }
     lines.extend(summary.missing_wal.iter().map(|wal| report::missing_wal(&config.name, wal)));
+    lines.extend(report::set_aside(&config.name, &summary.set_aside));
     lines.push(format!("Wrote {}.\n", path.display()));
     Ok(lines.join("\n"))
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use ::backup::{Time, safe_revision};
 
 use super::error::RecoverError;
-use super::files::{Data, JsonFile, Plan, Summary};
+use super::files::{Data, EarlierData, JsonFile, Plan, Summary};
 use super::gather::Findings;
 use super::members::{self, MembersError};
 use super::rank::{self, Limits, RankError, Rule};
@@ -430,6 +430,29 @@ fn every_loss_is_named() {
 }
 
 #[test]
+fn data_set_aside_is_a_loss_unless_the_chosen_source_includes_it() {
+    for (chosen, founding, revision, is_lost) in [
+        (file(9), Some("a00000001"), 9, false),
+        (file(9), Some("a00000001"), 10, true),
+        (file(9), Some("b00000001"), 2, true),
+        (file(9), None, 0, true),
+        (file(9).damaged(1), Some("a00000001"), 2, true),
+        (file(9).of(None, None), Some("unknown"), 2, true),
+    ] {
+        let founding = founding.map(String::from);
+        let data = EarlierData { path: "old".into(), founding, revision, description: String::new() };
+        let set_aside = vec![("m1".into(), vec![data])];
+        let findings = Findings { sources: vec![chosen], set_aside, ..Findings::default() };
+        let foundings = rank::foundings(&findings.sources);
+        let choice = rank::choose(&foundings, Limits::default()).unwrap();
+        let losses =
+            report::losses(&findings, &foundings, &choice, &members::select(&hosts("m1"), &[], &[]).unwrap());
+        let loss = "Any writes that only old on the host of m1 has.".to_owned();
+        assert_eq!(losses.contains(&loss), is_lost, "{findings:?}");
+    }
+}
+
+#[test]
 fn later_log_alone_does_not_make_a_damaged_member_win() {
     let killed_leader = || member("m1", 2, 30, 26).confirmed(25);
     let without_store = member("m2", 3, 31, 2).damaged(0);
@@ -489,7 +512,12 @@ fn files_of_version_1_are_read_and_written() {
     };
     assert_eq!(
         summary,
-        Summary { member: hosts("m1").remove(0), data: Data::Exported(contents), missing_wal: None }
+        Summary {
+            member: hosts("m1").remove(0),
+            data: Data::Exported(contents),
+            missing_wal: None,
+            set_aside: Vec::new()
+        }
     );
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("m1.summary");
