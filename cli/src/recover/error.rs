@@ -4,10 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use engine::snapshot::bbolt::read;
-use server::datadir::DataDirError;
+use server::datadir::{DataDirError, member_dir};
 
 use super::members::MembersError;
 use super::rank::RankError;
+use super::set_aside::UNFINISHED;
 use super::settings::SettingsError;
 use crate::backup_source::FutureTime;
 use crate::confirm::NotConfirmed;
@@ -53,6 +54,11 @@ pub(crate) enum RecoverError {
          that differs from the new one is then kept under another name"
     )]
     SummaryExists(PathBuf),
+    #[error(
+        "{0} already exists, and was left as it is. Add --overwrite to replace that plan and its copy of its source. \
+         If that source no longer exists, choose another --out instead"
+    )]
+    PlanExists(PathBuf),
     #[error("{path} is not a valid {format}: {reason}")]
     Malformed { path: PathBuf, format: &'static str, reason: String },
     #[error("{0} has format version {1}, which this release cannot read. Use the same release on all hosts")]
@@ -76,7 +82,8 @@ pub(crate) enum RecoverError {
     #[error("the best source is {name}, but its data is not here. Copy it from the host of {name} to {path}")]
     ExportMissing { name: String, path: PathBuf },
     #[error(
-        "{snapshot} is damaged, or is not the snapshot that {description} describes. Copy both files again"
+        "{snapshot} is damaged, or is not the snapshot that {description} describes. It may be another good \
+         snapshot, so rename it, and then copy or write both files again"
     )]
     WrongSnapshot { snapshot: PathBuf, description: String },
     #[error(
@@ -84,15 +91,16 @@ pub(crate) enum RecoverError {
     )]
     InvalidMembers(RestoreError),
     #[error(
-        "the plan has no member {name}, but only {members}. Check the name in the settings. Otherwise add this \
-         member when the restored cluster is running, with an empty data directory"
+        "the plan has no member {name}, but only {members}. Nothing was changed. Check the name in the settings. \
+         This member may have writes that the plan lacks, so summarize it, and write a new plan with that summary. \
+         If you have left it out on purpose, keep its files"
     )]
     NotInPlan { name: String, members: String },
     #[error("the settings have --force-new-cluster, which would undo the plan at the next start. Remove it")]
     ForcedStart,
     #[error(
-        "{0} has already been restored from this plan, and was left as it is. Start the member. To restore the \
-         cluster once more, summarize the members again and write a new plan"
+        "{0} has already been restored from this plan, and was left as it is. Start the member. To restore other \
+         data, write a new plan. If clients have written since this restore, first summarize the members again"
     )]
     AlreadyRestored(PathBuf),
     #[error(
@@ -101,12 +109,16 @@ pub(crate) enum RecoverError {
     )]
     UnseenWrites { data_dir: PathBuf, written: i64, known: i64 },
     #[error(
-        "cannot find the revision of {0}, so nothing was changed. To restore in any case, move its contents away. \
-         The cause is: {1}"
+        "cannot find the revision of {0}, so nothing was changed: {cause}\nRemove the cause if you can, because the \
+         restored cluster would lack any writes that only this member has. Otherwise run this command and repeat the \
+         restore, which then sets the old files aside unread:\n  mkdir {unfinished}",
+        cause = finding(.1),
+        unfinished = shell_word(&member_dir(.0).join(UNFINISHED))
     )]
     UnknownRevision(PathBuf, ExportToolError),
     #[error(
-        "{0}\nThe restore is unfinished, and the old data is kept. Remove the cause, and run the command again"
+        "{0}\nThe restore is unfinished. Remove the cause, and run the command again. Do not delete or move `member` \
+         or any `before-restore` directory, because they may hold the only copy of the old data"
     )]
     Unfinished(Box<RecoverError>),
 }

@@ -18,7 +18,8 @@ pub(super) struct Membership {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MembersError {
     #[error(
-        "two summaries are of a member named {0}. Leave out the older one, or correct the names in the settings"
+        "two summaries are of a member named {0}. Correct the names in the settings. If both are of one member, \
+         the older may have data that the newer lacks, so name its export {0}.db in place of that summary"
     )]
     DuplicateName(String),
     #[error("--gone names {0}, but the sources know no such member. They know {1}")]

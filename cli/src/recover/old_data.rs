@@ -11,7 +11,7 @@ use server::datadir::{DataDirError, DirState, inspect, member_dir};
 use storage::disk::FileName;
 use tempfile::TempDir;
 
-use super::error::RecoverError;
+use super::error::{RecoverError, finding};
 use super::set_aside::{IDENTITY, default_wal};
 use crate::utl::member::{DirArgs, StoppedMember};
 
@@ -45,7 +45,7 @@ pub(super) fn open(config: &Config) -> Result<OldData, RecoverError> {
         Err(error @ DataDirError::Locked(..)) => Err(RecoverError::Running(error)),
         Err(error) if may_be_intact(&error) => Err(error.into()),
         // The inspection explains a missing identity file better than the failure to open it does.
-        Err(error) => Ok(OldData::Lost(found.err().unwrap_or(error).to_string())),
+        Err(error) => Ok(OldData::Lost(finding(&found.err().unwrap_or(error)))),
     }
 }
 
@@ -68,6 +68,7 @@ fn may_be_intact(error: &DataDirError) -> bool {
         | DataDirError::IsMemberDir(_)
         | DataDirError::NotADirectory(_)
         | DataDirError::OldLayout(_)
+        | DataDirError::OldSegmentNames(_)
         | DataDirError::WalInGuard(_) => true,
         _ => false,
     }

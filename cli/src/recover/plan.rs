@@ -18,7 +18,7 @@ use super::source::{Kind, Source, recorded_hash};
 use super::{members, report};
 use crate::backup_source::{parse_to_time, restore_point};
 use crate::confirm::confirm;
-use crate::new_file::{NewFile, remove_if_interrupted};
+use crate::new_file::{NewFile, NewFileError, remove_if_interrupted};
 use crate::output::{Progress, note, print_line};
 use crate::utl::restore::NewMember;
 
@@ -60,7 +60,7 @@ pub(crate) struct PlanArgs {
     #[arg(long)]
     yes: bool,
 
-    /// Replace an earlier plan
+    /// Replace an earlier plan and its copy of its source
     #[arg(long)]
     overwrite: bool,
 }
@@ -68,7 +68,10 @@ pub(crate) struct PlanArgs {
 /// Writes the plan, and returns the report to print.
 pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
     for name in [PLAN_FILE, PLAN_SNAPSHOT] {
-        NewFile::check(&args.out.join(name), args.overwrite)?;
+        NewFile::check(&args.out.join(name), args.overwrite).map_err(|error| match error {
+            NewFileError::Exists(path) => RecoverError::PlanExists(path),
+            error => error.into(),
+        })?;
     }
     let point = restore_point(args.to_revision, args.to_time)?;
     let findings = Findings::gather(&args.sources, point, &args.identity)?;

@@ -24,7 +24,7 @@ use storage::disk::FileName;
 use super::error::RecoverError;
 
 const PREFIX: &str = "before-restore.";
-const UNFINISHED: &str = "before-restore.part";
+pub(super) const UNFINISHED: &str = "before-restore.part";
 pub(super) const IDENTITY: &str = "identity";
 
 /// The extensions of the files that Kontiki and etcd keep in a WAL directory, which may hold other files too.
