@@ -4,7 +4,8 @@
 //! restored the wrong source, that is the newest data. It is not a source unless the operator names it, so every command
 //! lists it, with the way to make it one.
 
-use std::fs::{self, File};
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use server::config::Config;
@@ -15,6 +16,7 @@ use super::files::EarlierData;
 use super::rank::founding_name;
 use super::set_aside;
 use super::source::recorded_hash;
+use crate::new_file::{NewFile, directory_of};
 use crate::output::{counted, shell_word};
 use crate::utl::export;
 use crate::utl::member::{DirArgs, StoppedMember};
@@ -62,7 +64,12 @@ pub(super) fn keep_export(export: &Path) -> Result<Option<PathBuf>, RecoverError
     // A snapshot that lacks keys must never exist without the list of these keys.
     let list = export.with_added_extension("lost");
     if list.exists() {
-        fs::copy(&list, kept.with_added_extension("lost")).map_err(RecoverError::io("copy", &list))?;
+        // An interrupted run may have left such a copy.
+        let copy = NewFile::create(&kept.with_added_extension("lost"), true)?;
+        File::open(&list)
+            .and_then(|mut list| io::copy(&mut list, &mut copy.file()))
+            .map_err(RecoverError::io("copy", &list))?;
+        copy.finish()?;
     }
     deletion::rename_without_replacing(export, &kept).map_err(RecoverError::io("rename", export))?;
     Ok(Some(kept))
@@ -92,7 +99,7 @@ fn kept_exports(export: &Path) -> Result<Vec<(u32, PathBuf)>, RecoverError> {
         let number = name.to_str()?.strip_prefix(&prefix)?.strip_suffix(".db")?.parse().ok()?;
         Some((number, export.with_file_name(&name)))
     };
-    let names = set_aside::entries(crate::new_file::directory_of(export))?;
+    let names = set_aside::entries(directory_of(export))?;
     let mut kept: Vec<_> = names.into_iter().filter_map(numbered).collect();
     kept.sort();
     Ok(kept)

@@ -123,8 +123,8 @@ pub(crate) enum RecoverError {
     Unfinished(Box<RecoverError>),
 }
 
-/// Returns what `error` has found, without the advice that follows a semicolon or a line break. That advice is for an
-/// operator who wants to start a server, and may be to discard the very files that a recovery must keep.
+/// Returns what `error` has found, without the advice that follows a semicolon or a line break. That advice is about
+/// starting a server, and can discard files that a recovery must keep.
 pub(super) fn finding(error: &dyn std::error::Error) -> String {
     let message = error.to_string();
     let line = message.lines().next().unwrap_or_default();

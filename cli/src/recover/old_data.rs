@@ -43,6 +43,10 @@ pub(super) fn open(config: &Config) -> Result<OldData, RecoverError> {
     match StoppedMember::open(&dirs) {
         Ok(member) => Ok(OldData::Readable(Box::new(OldMember { member, _empty_wal: empty_wal }))),
         Err(error @ DataDirError::Locked(..)) => Err(RecoverError::Running(error)),
+        // The server's message about this file goes on to advise moving the member away.
+        Err(DataDirError::IdentityUnreadable(path, error)) if error.kind() == ErrorKind::PermissionDenied => {
+            Err(RecoverError::io("read", &path)(error))
+        }
         Err(error) if may_be_intact(&error) => Err(error.into()),
         // The inspection explains a missing identity file better than the failure to open it does.
         Err(error) => Ok(OldData::Lost(finding(&found.err().unwrap_or(error)))),
@@ -61,9 +65,7 @@ pub(super) fn missing_wal(config: &Config) -> Option<PathBuf> {
 /// Returns whether `error` is about the settings or the permissions, and not about the data.
 fn may_be_intact(error: &DataDirError) -> bool {
     match error {
-        DataDirError::Io(_, _, error) | DataDirError::IdentityUnreadable(_, error) => {
-            error.kind() == ErrorKind::PermissionDenied
-        }
+        DataDirError::Io(_, _, error) => error.kind() == ErrorKind::PermissionDenied,
         DataDirError::NotImported(_)
         | DataDirError::IsMemberDir(_)
         | DataDirError::NotADirectory(_)

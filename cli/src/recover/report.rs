@@ -126,7 +126,7 @@ pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>) -> String 
     if !contents.is_intact() && !intact.is_empty() {
         let other = rank::newest(intact).0;
         lines.push(format!(
-            "{name} is damaged. To restore the intact revision {} instead, add --source {}.",
+            "{name} may lack data. To restore the intact revision {} instead, add --source {}.",
             other.contents.revision, other.name
         ));
     }

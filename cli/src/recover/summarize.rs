@@ -101,9 +101,7 @@ fn blame_missing_wal(data: &mut Data) {
         Data::Lost(reason) => *reason = "its WAL is missing".into(),
         Data::Exported(contents) => {
             contents.losses.retain(|loss| loss != export::WAL_DAMAGED);
-            contents
-                .losses
-                .insert(0, "Any writes after this revision are MISSING, because the WAL is.".into());
+            contents.losses.insert(0, "Without the WAL, any writes after this revision are MISSING.".into());
         }
     }
 }
