@@ -5,13 +5,15 @@ members=(m1 m2 m3)
 
 # Rewrites the paths in a block for HOST. All hosts share one directory of certificates, and a directory replaces S3.
 localize() { # HOST
-  sed -e "s#/etc/default/#$scratch/$1/#; s#/etc/kontiki#$scratch/pki#g; s#s3://backups/kontiki#$scratch/backups#"
+  sed -e "s#/etc/default/#$scratch/$1/#; s#/etc/kontiki#$scratch/pki#g; s#s3://backups/kontiki#$scratch/backups#" \
+    -e "s#/var/lib/kontiki#$scratch/$1#g; s#/mnt/backups/kontiki#$scratch/backups#"
 }
 
-# Runs the block of PAGE that contains TEXT on HOST, and keeps its output in $scratch/HOST/output.
-follow() { # HOST PAGE TEXT
+# Runs the block of PAGE that contains TEXT on HOST, and keeps its output in $scratch/HOST/output. EDIT is a sed
+# script for what the reader must fill in.
+follow() { # HOST PAGE TEXT [EDIT]
   local host=$1 commands
-  commands=$(block "$2" "$3" | localize "$host")
+  commands=$(block "$2" "$3" | localize "$host" | sed "${4:-}")
   echo "$host: $3"
   cd "$scratch/$host"
   eval "$commands" >"$scratch/$host/output"
@@ -26,9 +28,10 @@ await_shown_output() { # HOST PAGE TEXT
   cat "$scratch/attempt"
 }
 
-# Stands in for systemd on $host. It starts a service as the units in deploy/host do.
+# Stands in for systemd on $host. It starts a service as the units in deploy/host do, or stops it.
 systemctl() {
   local service=${*: -1}
+  case $1 in stop | disable) end_process "$host" TERM && return ;; esac
   (
     unset "${!ETCD@}"
     set -a && . "$scratch/$host/$service"
@@ -43,6 +46,9 @@ systemctl() {
 
 start_member() { follow "$1" production '--no-block kontiki'; }
 
+# Prints the settings of MEMBER beyond those of the checklist. A test may redefine this function.
+further_settings() { :; } # MEMBER
+
 # Follows the first four steps of the checklist. Afterwards, this shell has the variables for clients.
 create_cluster() {
   local member text
@@ -56,6 +62,7 @@ create_cluster() {
     ip route add local "10.0.0.${member#m}" dev lo src 127.0.0.1
     for text in ETCD_NAME ETCD_AUTO_COMPACTION ETCD_QUOTA; do block production "$text"; done |
       sed -E "/,/! { s/m1/$member/; s/10\.0\.0\.1/10.0.0.${member#m}/ }" | localize "$member" >"$scratch/$member/kontiki"
+    further_settings "$member" >>"$scratch/$member/kontiki"
     start_member "$member"
   done
   await_shown_output admin production 'kontiki status'

@@ -151,7 +151,14 @@ pub(crate) fn ci() -> Vec<Check> {
         debug_check("differential/watch-with-threads", differential(&watch_cases)),
         debug_check("process/quick", [get_etcd(&["etcd37"]), process_tests()]),
         debug_check("etcd-common/quick", [etcd_common.env("SUITE_TIMEOUT", "5m")]),
-        debug_check("recovery-guide", [script("guides/disaster-recovery.sh", &[])]),
+        debug_check(
+            "recovery-guide",
+            [
+                get_etcd(&["etcd37"]),
+                script("guides/disaster-recovery.sh", &[]),
+                script("guides/recovery-advice.sh", &[]),
+            ],
+        ),
         debug_check("production-guide", [script("guides/production.sh", &[])]),
         debug_check("counts", program("counts", &[])),
         check("costs", program("costs", &[])),
@@ -173,7 +180,12 @@ pub(crate) fn release() -> Vec<Check> {
     checks.extend([
         packaged_check("power-cut", 110, [xtask(&["power-cut", "--server", &packaged_server()])]),
         packaged_check("tour", 50, [xtask(&["tour", "--server", &packaged_server()])]),
-        packaged_check("recovery-guide", 50, [script("guides/disaster-recovery.sh", &[])]),
+        packaged_check(
+            "recovery-guide",
+            50,
+            [script("guides/disaster-recovery.sh", &[]), script("guides/recovery-advice.sh", &[])],
+        )
+        .after(&[ETCD]),
         packaged_check("production-guide", 50, [script("guides/production.sh", &[])]),
         packaged_check("patroni-guide", 60, [script("guides/patroni.sh", &[])]).after(&[ETCD]),
         debug_check("counts", program("counts", &[])).uses(100).after(&[DEBUG]),
