@@ -78,7 +78,7 @@ check_chart() {
   [ -x "$server" ] || { echo "$server is not executable; run cargo build" >&2; exit 1; }
   # The builds come first, because chart.sh has no network.
   bash tests/borrowed/get-etcd.sh etcd37
-  apiserver=$(bash tests/borrowed/get-kube-apiserver.sh)
+  apiserver=$(bash tests/borrowed/get-kubernetes.sh kube-apiserver)
   CGO_ENABLED=0 go -C tests/deploy/custom-resources build -trimpath -o "$bin/custom-resources" .
   local isolate=(unshare --net --mount --pid --mount-proc --kill-child)
   ((EUID == 0)) || isolate+=(--map-root-user)

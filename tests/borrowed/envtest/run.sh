@@ -11,7 +11,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 source "$here/../suite.sh"
 
-apiserver=$(bash "$here/../get-kube-apiserver.sh")
+apiserver=$(bash "$here/../get-kubernetes.sh" kube-apiserver)
 cd "$here"
 built="$bin/envtest/$(go list -m -f '{{.Version}}' k8s.io/kubernetes)"
 mkdir -p "$built"
