@@ -283,6 +283,7 @@ fn compatibility_checks() -> Vec<Check> {
         if suite == "envtest" {
             add("switch", "switch", &MAIN);
             add("full-disk", "full-disk", &MAIN);
+            add("undo", "undo", &main);
         }
     }
 

@@ -23,6 +23,9 @@ import (
 // user is the name of kube-apiserver's etcd user and of its role.
 const user = "kube-apiserver"
 
+// rootPassword is the password of the etcd user root.
+const rootPassword = "envtest"
+
 // configureTLS makes the control plane use mutual TLS, and with usesAuth a server on which authentication is enabled.
 //
 // kube-apiserver cannot send a token, so the Common Name of its client certificate identifies it. The server
@@ -71,9 +74,10 @@ func dataDirWithAuth(t *testing.T) string {
 			t.Fatalf("%s failed with status %d: %s", path, status, body)
 		}
 	}
+	call("auth/user/add", `{"name": "root", "password": "`+rootPassword+`"}`)
+	call("auth/user/add", `{"name": "`+user+`", "options": {"no_password": true}}`)
 	for _, name := range []string{"root", user} {
 		call("auth/role/add", `{"name": "`+name+`"}`)
-		call("auth/user/add", `{"name": "`+name+`", "options": {"no_password": true}}`)
 		call("auth/user/grant", `{"user": "`+name+`", "role": "`+name+`"}`)
 	}
 	call("auth/role/grant", `{"name": "`+user+`", "perm": {"permType": "READWRITE", "key": "AA==", "range_end": "AA=="}}`)

@@ -18,6 +18,7 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/watch"
+	"k8s.io/client-go/rest"
 	"sigs.k8s.io/controller-runtime/pkg/client"
 	"sigs.k8s.io/controller-runtime/pkg/envtest"
 )
@@ -49,9 +50,8 @@ func widgetDefinition() *apiextensionsv1.CustomResourceDefinition {
 	}
 }
 
-// TestAPIServer creates, updates, lists, watches and deletes objects of a built-in and a custom resource.
-func TestAPIServer(t *testing.T) {
-	environment := &envtest.Environment{CRDs: []*apiextensionsv1.CustomResourceDefinition{widgetDefinition()}}
+// startEnvironment runs environment until the test ends, with TLS and authentication if the options of run.sh ask for them.
+func startEnvironment(t *testing.T, environment *envtest.Environment) *rest.Config {
 	usesAuth := os.Getenv("SUITE_AUTH") != ""
 	if usesAuth || os.Getenv("SUITE_TLS") != "" {
 		configureTLS(t, &environment.ControlPlane, usesAuth)
@@ -69,7 +69,13 @@ func TestAPIServer(t *testing.T) {
 		checkAuthIsEnabled(t, environment.ControlPlane.Etcd.URL)
 	}
 	config.QPS, config.Burst = 1000, 1000
-	api, err := client.NewWithWatch(config, client.Options{})
+	return config
+}
+
+// TestAPIServer creates, updates, lists, watches and deletes objects of a built-in and a custom resource.
+func TestAPIServer(t *testing.T) {
+	environment := &envtest.Environment{CRDs: []*apiextensionsv1.CustomResourceDefinition{widgetDefinition()}}
+	api, err := client.NewWithWatch(startEnvironment(t, environment), client.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}

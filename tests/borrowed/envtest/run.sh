@@ -4,7 +4,7 @@
 #   [ONLY=REGEX] run.sh [--threads N] [--io-backend NAME] [--tls] [--auth] [--build] [--reference | SUBJECT]
 #
 # ../suite.sh describes the options, and auth_test.go implements --tls and --auth, which implies --tls.
-# switch.sh and full-disk.sh run the tests that are left out here.
+# switch.sh, full-disk.sh and undo.sh run the tests that are left out here.
 # kube-apiserver is built from its Go module, so no binary is downloaded. The first run takes about eight
 # minutes and 2 GiB of build cache. To use an existing program instead, set KUBE_APISERVER to its path.
 set -euo pipefail
@@ -17,7 +17,11 @@ built="$bin/envtest/$(go list -m -f '{{.Version}}' k8s.io/kubernetes)"
 mkdir -p "$built"
 program="$built/envtest-$(fingerprint ./*.go go.mod).test"
 build_tests "$program" . .
-[ -z "$only_builds" ] || exit 0
+if [ -n "$only_builds" ]; then
+  # Only undo.sh needs this program.
+  bash "$here/../get-kubernetes.sh" kube-controller-manager >/dev/null
+  exit 0
+fi
 
 scratch=$(mktemp -d "$root/target/tmp/envtest.XXXXXX")
 trap 'rm -rf "$scratch"' EXIT
