@@ -6,21 +6,20 @@
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use ::backup::{HistoryGaps, SavedVersion};
 use bytes::Bytes;
 use clap::Args;
-use client::{Client, Connection, Watcher};
-use net::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchResponse};
+use client::{Client, Connection};
+use net::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use net::pb::mvccpb::KeyValue;
 use serde_json::json;
-use tokio::time::timeout;
 
 use crate::backup::{BackupError, describe_undecrypted};
 use crate::backup_source::{IdentityArgs, show_progress};
 use crate::cluster::{self, CommandError, RequestError};
 use crate::connection::ConnectionArgs;
+use crate::kv::{KeyRange, Replay};
 use crate::output::{Format, OutputArgs, Progress, note, print_line, table};
 use crate::{exit, json, kv};
 
@@ -28,11 +27,6 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki history greeting
   kontiki history /registry/namespaces/shop --from s3://backups/kontiki";
-
-/// The time between two progress requests. A server ignores them until the watch has caught up.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// The shortest time for which a server may search its history without a response.
-const SEARCH_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
@@ -90,23 +84,20 @@ async fn read_cluster(
     let endpoint = connection.endpoint().clone();
     let current = read_at(&mut connection, &key, 0).await?;
     let last = current.kvs.first().map_or(current.header.unwrap_or_default().revision, |kv| kv.mod_revision);
-    let watch_from = |start_revision| {
-        let request = WatchCreateRequest { key: key.clone(), start_revision, ..Default::default() };
-        Watcher::new(Client { endpoints: vec![endpoint.clone()], ..client.clone() }, request)
-    };
-    let (mut watcher, mut is_created, mut listed, mut compacted) = (watch_from(1), false, 0, None);
-    let (limit, mut progress) =
-        (client.request_timeout.max(SEARCH_TIMEOUT_MIN), Progress::new("Reading the history"));
-    while watcher.next_revision() <= last {
+    let replay_from = |start_revision| {
+        let mut replay = Replay::new(&client, &endpoint, KeyRange::single(key.clone()), start_revision);
         // The current version of an existing key marks the end, so only an absent key needs progress requests.
-        let response =
-            timeout(limit, next_response(&mut watcher, is_created && current.kvs.is_empty())).await;
-        is_created = matches!(response, Ok(Ok(_)));
-        let mut versions = match response.unwrap_or(Err(client::Error::Timeout(limit))) {
-            Ok(response) => response.events.into_iter().filter_map(|event| event.kv).collect(),
+        replay.requests_progress = current.kvs.is_empty();
+        replay
+    };
+    let (mut replay, mut listed, mut compacted) = (replay_from(1), 0, None);
+    let mut progress = Progress::new("Reading the history");
+    while replay.next_revision() <= last {
+        let mut versions = match replay.next().await {
+            Ok(versions) => versions,
             // A compaction keeps the version that was current then, but a watch no longer delivers it.
             Err(client::Error::Compacted(revision)) => {
-                watcher = watch_from(revision);
+                replay = replay_from(revision);
                 compacted = Some(revision);
                 read_at(&mut connection, &key, revision).await?.kvs
             }
@@ -129,18 +120,6 @@ async fn read_at(
 ) -> Result<RangeResponse, RequestError> {
     let request = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
     cluster::call(connection, "/etcdserverpb.KV/Range", request).await
-}
-
-async fn next_response(watcher: &mut Watcher, needs_progress: bool) -> Result<WatchResponse, client::Error> {
-    if !needs_progress {
-        return watcher.next().await;
-    }
-    loop {
-        match timeout(PROGRESS_INTERVAL, watcher.next()).await {
-            Ok(result) => return result,
-            Err(_) => watcher.request_progress(),
-        }
-    }
 }
 
 /// The output of the command. JSON is printed at once, and a table keeps only the start of each value.
