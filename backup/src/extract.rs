@@ -10,7 +10,7 @@ use engine::snapshot::bbolt::read::{self, Database};
 use crate::ReportProgress;
 use crate::catalog::{Chain, SnapshotName};
 use crate::error::Error;
-use crate::keys::{SavedKeys, compaction_revision, for_each_version};
+use crate::keys::{IsTerminating, SavedKeys, compaction_revision, for_each_version};
 use crate::rebuild::{Rebuilt, check_revision, replay, snapshot_error};
 use crate::segment::Change;
 use crate::select::{RestorePoint, candidates};
@@ -18,8 +18,14 @@ use crate::spool::snapshot_revision;
 use crate::target::Target;
 use crate::time::Time;
 
-/// A function that tells whether a key is to be read.
-pub type IsSelected<'a> = &'a dyn Fn(&[u8]) -> bool;
+/// What the caller knows about the keys of a source.
+#[derive(Clone, Copy)]
+pub struct KeyFilter<'a> {
+    /// Tells whether a key is to be read.
+    pub is_selected: &'a dyn Fn(&[u8]) -> bool,
+    /// Tells whether the value of a selected key is marked for deletion.
+    pub is_terminating: IsTerminating,
+}
 
 /// The selected keys of a snapshot file or a backup, and what is known about that source.
 #[derive(Debug)]
@@ -28,6 +34,8 @@ pub struct Extract {
     pub saved: SavedKeys,
     /// The last revision that has been read.
     pub last_revision: i64,
+    /// The number of the chain, if the source is a backup.
+    pub chain: Option<u32>,
     /// The ID of the cluster. A snapshot of etcd does not record it.
     pub cluster_id: Option<u64>,
     /// The IDs of the members that the snapshot lists.
@@ -59,11 +67,11 @@ impl Extract {
         len: u64,
         skip_hash_check: bool,
         point: Option<i64>,
-        is_selected: IsSelected<'_>,
+        filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<Extract, ExtractError> {
         let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
-        Extract::of_database(&Database::open(&read_at, len, skip_hash_check)?, point, is_selected, progress)
+        Extract::of_database(&Database::open(&read_at, len, skip_hash_check)?, point, filter, progress)
     }
 
     /// Reads the keys of a `file` that [`rebuild`](crate::rebuild()) has written, and then the rest of its chain, which
@@ -76,20 +84,21 @@ impl Extract {
         target: &Target,
         rebuilt: &Rebuilt,
         file: &File,
-        is_selected: IsSelected<'_>,
+        filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<Extract, Error> {
         let len = file.metadata().map_err(Error::TemporaryFile)?.len();
-        let extract = Extract::of_snapshot(file, len, false, Some(rebuilt.revision), is_selected, progress);
+        let extract = Extract::of_snapshot(file, len, false, Some(rebuilt.revision), filter, progress);
         let mut extract = extract.map_err(|error| match error {
             ExtractError::Snapshot(error) => Error::TemporaryFile(io::Error::other(error)),
             ExtractError::Values(error) => error,
         })?;
         extract.last_revision = rebuilt.revision;
+        extract.chain = Some(rebuilt.chain);
         extract.cluster_id = rebuilt.cluster.map(|cluster| cluster.id);
         let chains = target.chains().await?;
         if let Some(chain) = chains.iter().find(|chain| chain.number == rebuilt.chain) {
-            extract.add_changes(target, chain, is_selected, progress).await?;
+            extract.add_changes(target, chain, filter, progress).await?;
         }
         Ok(extract)
     }
@@ -105,7 +114,7 @@ impl Extract {
     pub async fn of_chain(
         target: &Target,
         only: Option<u32>,
-        is_selected: IsSelected<'_>,
+        filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<Extract, Error> {
         let chains = target.chains().await?;
@@ -119,9 +128,9 @@ impl Extract {
             if result.as_ref().is_ok_and(|extract: &Extract| extract.last_revision >= name.revision) {
                 continue;
             }
-            match Extract::of_saved_snapshot(target, name, is_selected, progress).await {
+            match Extract::of_saved_snapshot(target, name, filter, progress).await {
                 Ok(mut extract) => {
-                    extract.add_changes(target, chain, is_selected, progress).await?;
+                    extract.add_changes(target, chain, filter, progress).await?;
                     warnings.append(&mut extract.warnings);
                     result = Ok(extract);
                 }
@@ -132,19 +141,20 @@ impl Extract {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Extract { cluster_id: chain.cluster().map(|cluster| cluster.id), warnings, ..result? })
+        let cluster_id = chain.cluster().map(|cluster| cluster.id);
+        Ok(Extract { chain: Some(chain.number), cluster_id, warnings, ..result? })
     }
 
     async fn of_saved_snapshot(
         target: &Target,
         name: &SnapshotName,
-        is_selected: IsSelected<'_>,
+        filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<Extract, Error> {
         let spool =
             target.download(name, |done| progress("Downloading the snapshot", done, name.size_bytes)).await?;
         let extract = spool.open(|database| {
-            let extract = Extract::of_database(database, None, is_selected, progress)?;
+            let extract = Extract::of_database(database, None, filter, progress)?;
             check_revision(name, extract.last_revision)?;
             Ok(extract)
         });
@@ -157,10 +167,10 @@ impl Extract {
     fn of_database(
         database: &Database<'_>,
         point: Option<i64>,
-        is_selected: IsSelected<'_>,
+        filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<Extract, ExtractError> {
-        let mut saved = SavedKeys::new(compaction_revision(database)?.unwrap_or(1))?;
+        let mut saved = SavedKeys::new(compaction_revision(database)?.unwrap_or(1), filter.is_terminating)?;
         if let Some(point) = point {
             saved.set_point(point);
         }
@@ -168,7 +178,7 @@ impl Extract {
         for_each_version(database, |kv| {
             done += (kv.key.len() + kv.value.len()) as u64;
             progress("Selecting the keys", done, database.size_bytes());
-            if is_selected(kv.key) {
+            if (filter.is_selected)(kv.key) {
                 saved.add_borrowed(kv, None)?;
             }
             Ok::<_, ExtractError>(())
@@ -178,6 +188,7 @@ impl Extract {
         Ok(Extract {
             saved,
             last_revision: snapshot_revision(database)?,
+            chain: None,
             cluster_id: cluster.map(|cluster| cluster.id),
             member_ids: database.rows("members")?.into_keys().filter_map(parse_id).collect(),
             warnings: Vec::new(),
@@ -189,12 +200,12 @@ impl Extract {
         &mut self,
         target: &Target,
         chain: &Chain,
-        is_selected: IsSelected<'_>,
+        filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<(), Error> {
         let start = (self.last_revision, Time::default());
         let mut add = |change: &Change| -> Result<(), Error> {
-            for (kv, _) in change.key_values().filter(|(kv, _)| is_selected(&kv.key)) {
+            for (kv, _) in change.key_values().filter(|(kv, _)| (filter.is_selected)(&kv.key)) {
                 self.saved.add(kv, Some(Time(change.received_ms)))?;
             }
             self.last_revision = change.revision();

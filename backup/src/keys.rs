@@ -17,6 +17,10 @@ use sha2::{Digest, Sha256};
 use crate::error::Error;
 use crate::time::Time;
 
+/// A function that tells whether a value is *terminating*: its owner has marked it for deletion, and will delete it
+/// again if it comes back. Kubernetes does that with a `deletionTimestamp`.
+pub type IsTerminating = fn(&[u8]) -> bool;
+
 /// The versions of some keys that are needed to undo a change.
 ///
 /// Up to the [point](SavedKeys::set_point), a version changes `keys` and `deletions`. A later one changes only
@@ -32,6 +36,7 @@ pub struct SavedKeys {
     /// The revision at which the history begins. Earlier versions have been compacted, unless they were still current.
     pub first_revision: i64,
     point: Option<i64>,
+    is_terminating: IsTerminating,
     values: File,
     values_bytes: u64,
 }
@@ -47,7 +52,22 @@ pub struct SavedKey {
     pub value_bytes: usize,
     /// The digest of the value.
     pub digest: ValueDigest,
+    /// Whether the value is marked for deletion.
+    pub state: KeyState,
     slot: Slot,
+}
+
+/// Whether a version of a key is [terminating](IsTerminating).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyState {
+    /// The version is not marked for deletion.
+    #[default]
+    Active,
+    /// The version is marked for deletion.
+    Terminating {
+        /// The first and the last revision at which the key had its last active version, if the history has that.
+        last_active: Option<(i64, i64)>,
+    },
 }
 
 /// The place of a value in the temporary file.
@@ -71,10 +91,14 @@ pub struct SavedDeletion {
 pub struct LastVersion {
     /// The revision of the write.
     pub revision: i64,
-    /// The digest of the value.
+    /// The ID of the key's lease, or 0.
+    pub lease: i64,
+    /// Whether the value is marked for deletion.
+    pub state: KeyState,
+    /// The digest of the value. For a terminating one, it is that of the last active value, if the history has that.
     pub digest: ValueDigest,
-    /// Whether the key has been deleted afterwards.
-    pub is_deleted: bool,
+    /// The revision at which the key has been deleted afterwards.
+    pub deleted_at: Option<i64>,
 }
 
 /// The first half of the SHA-256 digest of a value, by which values are compared without keeping them.
@@ -96,13 +120,14 @@ impl SavedKeys {
     /// # Errors
     ///
     /// Returns [`Error::TemporaryFile`] if the file for the values cannot be created.
-    pub fn new(first_revision: i64) -> Result<SavedKeys, Error> {
+    pub fn new(first_revision: i64, is_terminating: IsTerminating) -> Result<SavedKeys, Error> {
         Ok(SavedKeys {
             keys: BTreeMap::new(),
             deletions: BTreeMap::new(),
             last_versions: BTreeMap::new(),
             first_revision,
             point: None,
+            is_terminating,
             values: tempfile::tempfile().map_err(Error::TemporaryFile)?,
             values_bytes: 0,
         })
@@ -134,21 +159,45 @@ impl SavedKeys {
             return Ok(());
         }
         let digest = ValueDigest::of(kv.value);
-        self.last_versions
-            .insert(key.clone(), LastVersion { revision: kv.mod_revision, digest, is_deleted: false });
+        let last = self.next_version(&kv, digest);
+        self.last_versions.insert(key.clone(), last);
         if self.is_after_point(kv.mod_revision) {
             return Ok(());
         }
         let slot = self.slot_for(&key, kv.value.len());
         self.values.write_all_at(kv.value, slot.offset).map_err(Error::TemporaryFile)?;
         let wire::KeyValue { create_revision, lease, .. } = kv;
-        self.keys.insert(key, SavedKey { create_revision, lease, value_bytes: kv.value.len(), digest, slot });
+        let value_bytes = kv.value.len();
+        self.keys
+            .insert(key, SavedKey { create_revision, lease, value_bytes, digest, state: last.state, slot });
         Ok(())
+    }
+
+    /// Returns what is known about a key after the write `kv`, whose value has `digest`.
+    fn next_version(&self, kv: &wire::KeyValue<'_>, digest: ValueDigest) -> LastVersion {
+        let revision = kv.mod_revision;
+        let mut next =
+            LastVersion { revision, lease: kv.lease, state: KeyState::Active, digest, deleted_at: None };
+        if !(self.is_terminating)(kv.value) {
+            return next;
+        }
+        // A write that creates the key has no predecessor, also if the history lacks the deletion before it.
+        let previous =
+            self.last_versions.get(kv.key).filter(|previous| previous.revision >= kv.create_revision);
+        next.digest = previous.map_or(digest, |previous| previous.digest);
+        next.state = match previous {
+            None => KeyState::Terminating { last_active: None },
+            Some(&LastVersion { state: KeyState::Active, revision: first, .. }) => {
+                KeyState::Terminating { last_active: Some((first, revision.saturating_sub(1))) }
+            }
+            Some(previous) => previous.state,
+        };
+        next
     }
 
     fn add_deletion(&mut self, key: Bytes, revision: i64, time: Option<Time>) {
         if let Some(last) = self.last_versions.get_mut(&key) {
-            last.is_deleted = true;
+            last.deleted_at = Some(revision);
         }
         if self.is_after_point(revision) {
             return;
@@ -214,11 +263,19 @@ pub(crate) fn compaction_revision(database: &Database<'_>) -> Result<Option<i64>
 mod tests {
     use super::*;
 
+    fn is_terminating(value: &[u8]) -> bool {
+        value.ends_with(b"!")
+    }
+
     /// Adds one version for each word, from revision 2 on. `a=x` is a write, and `a` a deletion.
     fn add_all(saved: &mut SavedKeys, versions: &str) {
         for (mod_revision, word) in (2..).zip(versions.split(' ')) {
             let (key, value) = word.split_once('=').unwrap_or((word, ""));
             let kv = wire::KeyValue {
+                create_revision: saved
+                    .keys
+                    .get(key.as_bytes())
+                    .map_or(mod_revision, |old| old.create_revision),
                 key: key.as_bytes(),
                 value: value.as_bytes(),
                 mod_revision,
@@ -236,7 +293,7 @@ mod tests {
 
     #[test]
     fn each_deletion_keeps_its_value_while_overwritten_ones_take_no_space() {
-        let mut saved = SavedKeys::new(1).unwrap();
+        let mut saved = SavedKeys::new(1, is_terminating).unwrap();
         add_all(&mut saved, "a=one a=2 a=tri a a=4 a=five a a=6");
         assert_eq!(deleted_values(&saved), [(5, Some("tri".into())), (8, Some("five".into()))]);
         assert_eq!(saved.value(&saved.keys[&b"a"[..]]).unwrap(), "6");
@@ -245,7 +302,7 @@ mod tests {
 
     #[test]
     fn deletion_at_the_compaction_has_no_value_and_earlier_ones_are_unknown() {
-        let mut saved = SavedKeys::new(6).unwrap();
+        let mut saved = SavedKeys::new(6, is_terminating).unwrap();
         add_all(&mut saved, "a=1 b=1 c=1 a b c");
         assert_eq!(deleted_values(&saved), [(6, None), (7, Some("1".into()))]);
         assert!(saved.keys.is_empty());
@@ -253,14 +310,33 @@ mod tests {
 
     #[test]
     fn versions_after_the_point_change_only_the_last_versions() {
-        let mut saved = SavedKeys::new(1).unwrap();
+        let mut saved = SavedKeys::new(1, is_terminating).unwrap();
         saved.set_point(2);
         add_all(&mut saved, "a=1 a=2 b=1 a");
         assert_eq!(saved.keys.len(), 1);
         assert_eq!(saved.value(&saved.keys[&b"a"[..]]).unwrap(), "1");
         let last: Vec<_> =
-            saved.last_versions.values().map(|last| (last.revision, last.is_deleted)).collect();
-        assert_eq!(last, [(3, true), (4, false)]);
+            saved.last_versions.values().map(|last| (last.revision, last.deleted_at)).collect();
+        assert_eq!(last, [(3, Some(5)), (4, None)]);
         assert!(saved.deletions.is_empty());
+    }
+
+    #[test]
+    fn terminating_version_knows_when_its_key_was_last_active() {
+        for (versions, last_active, value) in [
+            ("a=1 a=2 b=1 a=3! a=4!", Some((3, 4)), "2"),
+            ("a=1 a=2! a=3 a=4!", Some((4, 4)), "3"),
+            ("a=1! a=2!", None, "1!"),
+            ("a=1 a a=2!", None, "2!"),
+        ] {
+            let mut saved = SavedKeys::new(1, is_terminating).unwrap();
+            add_all(&mut saved, versions);
+            assert_eq!(saved.keys[&b"a"[..]].state, KeyState::Terminating { last_active }, "{versions}");
+            assert_eq!(
+                saved.last_versions[&b"a"[..]].digest,
+                ValueDigest::of(value.as_bytes()),
+                "{versions}"
+            );
+        }
     }
 }

@@ -48,10 +48,10 @@ mod undecrypted;
 
 pub use codec::{Identities, KeyError, Recipients};
 pub use error::Error;
-pub use extract::{Extract, ExtractError, IsSelected};
+pub use extract::{Extract, ExtractError, KeyFilter};
 pub use history::{HistoryGaps, SavedVersion, history};
 pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
-pub use keys::{LastVersion, SavedDeletion, SavedKey, SavedKeys, ValueDigest};
+pub use keys::{IsTerminating, KeyState, LastVersion, SavedDeletion, SavedKey, SavedKeys, ValueDigest};
 pub use rebuild::{Rebuilt, rebuild};
 pub use remove::Removal;
 pub use run::{Level, ReadTls, RunOptions, run};

@@ -26,8 +26,8 @@ use crate::segment::{Change, Segment};
 use crate::spool::Spool;
 use crate::target::SnapshotFile;
 use crate::{
-    Error, Extract, Identities, Rebuilt, Recipients, Removal, RestorePoint, Target, Time, list, rebuild,
-    verify,
+    Error, Extract, Identities, KeyFilter, Rebuilt, Recipients, Removal, RestorePoint, Target, Time, list,
+    rebuild, verify,
 };
 
 /// Returns the revision that is written at second `revision`. Revision 3 has the same key twice, lease 7 has a TTL
@@ -194,7 +194,8 @@ fn open<T>(file: &[u8], work: impl FnOnce(&Database<'_>) -> T) -> T {
 
 /// Returns the revisions of the deletions that an extract of the whole chain has, its last revision and its warnings.
 fn extract_deletions(backup: &Backup) -> (Vec<i64>, i64, usize) {
-    let extract = block_on(Extract::of_chain(&backup.target, None, &|_| true, &mut |_, _, _| {})).unwrap();
+    let filter = KeyFilter { is_selected: &|_| true, is_terminating: |_| false };
+    let extract = block_on(Extract::of_chain(&backup.target, None, filter, &mut |_, _, _| {})).unwrap();
     (extract.saved.deletions.into_keys().collect(), extract.last_revision, extract.warnings.len())
 }
 
@@ -221,7 +222,7 @@ fn extract_of_a_point_names_the_keys_that_were_written_after_it() {
             &backup.target,
             &rebuilt,
             &file,
-            &|key| key.starts_with(b"key-"),
+            KeyFilter { is_selected: &|key| key.starts_with(b"key-"), is_terminating: |_| false },
             &mut |_, _, _| {},
         )
         .await

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::output::Progress;
+use crate::output::{Progress, shell_path};
 
 /// The flags with which a command reads an encrypted backup. The command must have the flag `--from`.
 #[derive(Debug, Args)]
@@ -22,6 +22,12 @@ impl IdentityArgs {
     /// Opens the backup at `url` for reading.
     pub(crate) fn open(&self, url: &str) -> Result<Target, ::backup::Error> {
         Ok(Target::open(url)?.with_identities(Identities::load(&self.identity)?))
+    }
+
+    /// Returns these flags for a command that a message advises, each after a space.
+    pub(crate) fn flags(&self) -> String {
+        let flag = |path: &PathBuf| format!(" --identity {}", shell_path(path));
+        self.identity.iter().map(flag).collect()
     }
 }
 

@@ -6,6 +6,8 @@
 
 use bytes::Bytes;
 use prost::Message;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::output::printable;
 
@@ -25,6 +27,57 @@ pub(crate) fn resource_prefix<'k>(root: &str, key: &'k [u8]) -> Option<&'k [u8]>
 pub(crate) fn namespace_prefix<'k>(root: &str, namespace: &str, key: &'k [u8]) -> Option<&'k [u8]> {
     let (level, name) = split_level(&key[resource_prefix(root, key)?.len()..])?;
     (level == namespace.as_bytes()).then(|| &key[..key.len() - name.len()])
+}
+
+/// An object with which Kubernetes deletes all the objects that belong to it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Container {
+    Namespace(String),
+    /// The CustomResourceDefinition of a resource.
+    Definition {
+        group: String,
+        resource: String,
+    },
+}
+
+const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
+
+impl Container {
+    /// Returns the containers to which the object at `key` belongs, with its Namespace first. A container belongs to
+    /// itself. A resource with a group need not have a definition, because it may be built in.
+    pub(crate) fn all_of(root: &str, key: &[u8]) -> Vec<Container> {
+        let Some(prefix) = resource_prefix(root, key) else { return Vec::new() };
+        let [resource, rest] = [&prefix[root.len()..], &key[prefix.len()..]].map(String::from_utf8_lossy);
+        let definition = |group: &str, resource: &str| Container::Definition {
+            group: group.to_owned(),
+            resource: resource.to_owned(),
+        };
+        match &*resource {
+            "namespaces/" => vec![Container::Namespace(rest.into())],
+            DEFINITIONS => {
+                Vec::from_iter(rest.split_once('.').map(|(resource, group)| definition(group, resource)))
+            }
+            resource => {
+                let namespace = rest.split_once('/').map(|(name, _)| Container::Namespace(name.to_owned()));
+                let custom =
+                    resource.trim_end_matches('/').split_once('/').filter(|(group, _)| group.contains('.'));
+                namespace
+                    .into_iter()
+                    .chain(custom.map(|(group, resource)| definition(group, resource)))
+                    .collect()
+            }
+        }
+    }
+
+    /// Returns the key of the container itself.
+    pub(crate) fn key(&self, root: &str) -> Bytes {
+        match self {
+            Container::Namespace(name) => format!("{root}namespaces/{name}").into(),
+            Container::Definition { group, resource } => {
+                format!("{root}{DEFINITIONS}{resource}.{group}").into()
+            }
+        }
+    }
 }
 
 fn split_level(path: &[u8]) -> Option<(&[u8], &[u8])> {
@@ -60,24 +113,109 @@ struct ObjectMeta {
     name: String,
     #[prost(string, tag = "3")]
     namespace: String,
+    #[prost(string, tag = "5")]
+    uid: String,
     #[prost(bytes = "bytes", optional, tag = "9")]
     deletion_timestamp: Option<Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "13")]
+    owner_references: Vec<Bytes>,
 }
+
+/// The envelope of a PersistentVolumeClaim. The second field of other objects has other types.
+#[derive(Message)]
+struct ClaimEnvelope {
+    #[prost(message, required, tag = "2")]
+    object: Claim,
+}
+
+#[derive(Message, Deserialize)]
+struct Claim {
+    #[prost(message, required, tag = "2")]
+    spec: ClaimSpec,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ClaimSpec {
+    #[prost(string, tag = "3")]
+    volume_name: String,
+}
+
+/// An object in JSON, which is the encoding of custom resources.
+#[derive(Deserialize)]
+struct JsonObject {
+    #[serde(rename = "kind")]
+    _kind: IgnoredAny,
+    metadata: JsonMeta,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct JsonMeta {
+    uid: Option<String>,
+    deletion_timestamp: Option<IgnoredAny>,
+    owner_references: Option<Vec<IgnoredAny>>,
+}
+
+const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 
 fn decode(value: &[u8]) -> Option<Envelope> {
-    Envelope::decode(value.strip_prefix(b"k8s\0")?).ok()
+    Envelope::decode(value.strip_prefix(PROTOBUF_MAGIC)?).ok()
 }
 
-/// Returns whether `value` is an object that Kubernetes is deleting together with everything in it.
-pub(crate) fn is_terminating_container(value: &[u8]) -> bool {
-    let kind = match decode(value) {
-        Some(Envelope { type_meta, object }) => object.metadata.deletion_timestamp.map(|_| type_meta.kind),
-        None => serde_json::from_slice::<serde_json::Value>(value)
-            .ok()
-            .filter(|object| object["metadata"]["deletionTimestamp"].is_string())
-            .and_then(|object| object["kind"].as_str().map(str::to_owned)),
+/// The parts of an object's metadata that decide whether it can be brought back.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Metadata {
+    pub(crate) uid: String,
+    /// Whether the object has a `deletionTimestamp`, so that Kubernetes is deleting it.
+    pub(crate) is_terminating: bool,
+    /// Whether the object has owners, whose controllers create and delete it.
+    pub(crate) has_owner: bool,
+}
+
+impl Metadata {
+    /// Returns `None` if `value` is encrypted, or is not an object in protobuf or JSON.
+    pub(crate) fn of(value: &[u8]) -> Option<Metadata> {
+        if let Some(Envelope { object: Object { metadata }, .. }) = decode(value) {
+            return Some(Metadata {
+                uid: metadata.uid,
+                is_terminating: metadata.deletion_timestamp.is_some(),
+                has_owner: !metadata.owner_references.is_empty(),
+            });
+        }
+        let JsonObject { metadata, .. } = serde_json::from_slice(value).ok()?;
+        Some(Metadata {
+            uid: metadata.uid.unwrap_or_default(),
+            is_terminating: metadata.deletion_timestamp.is_some(),
+            has_owner: metadata.owner_references.is_some_and(|owners| !owners.is_empty()),
+        })
+    }
+}
+
+/// Returns whether `value` is an object that Kubernetes is deleting.
+pub(crate) fn is_terminating(value: &[u8]) -> bool {
+    Metadata::of(value).is_some_and(|metadata| metadata.is_terminating)
+}
+
+/// Returns whether kube-apiserver has encrypted `value`.
+pub(crate) fn is_encrypted(value: &[u8]) -> bool {
+    value.starts_with(b"k8s:enc:")
+}
+
+/// Returns whether `key` is that of an Event.
+pub(crate) fn is_event(root: &str, key: &[u8]) -> bool {
+    key.strip_prefix(root.as_bytes()).is_some_and(|rest| rest.starts_with(b"events/"))
+}
+
+/// If `key` and `value` are those of a bound PersistentVolumeClaim, returns the key of its PersistentVolume.
+pub(crate) fn claimed_volume(root: &str, key: &[u8], value: &[u8]) -> Option<Bytes> {
+    key.strip_prefix(root.as_bytes())?.strip_prefix(b"persistentvolumeclaims/")?;
+    let claim = match value.strip_prefix(PROTOBUF_MAGIC) {
+        Some(envelope) => ClaimEnvelope::decode(envelope).ok()?.object,
+        None => serde_json::from_slice(value).ok()?,
     };
-    matches!(kind.as_deref(), Some("Namespace" | "CustomResourceDefinition"))
+    let name = claim.spec.volume_name;
+    (!name.is_empty()).then(|| format!("{root}persistentvolumes/{name}").into())
 }
 
 /// Describes a value that Kubernetes has encoded as protobuf or encrypted. The text is safe to print on a terminal.
@@ -89,7 +227,7 @@ pub(crate) fn describe(value: &[u8]) -> Option<String> {
     }
     let Envelope { type_meta, object } = decode(value)?;
     let TypeMeta { api_version, kind } = type_meta;
-    let ObjectMeta { name, namespace, deletion_timestamp } = object.metadata;
+    let ObjectMeta { name, namespace, deletion_timestamp, .. } = object.metadata;
     let slash = if namespace.is_empty() { "" } else { "/" };
     let state = if deletion_timestamp.is_some() { ", terminating" } else { "" };
     let text = format!("{api_version} {kind} {namespace}{slash}{name}{state}");
@@ -101,18 +239,60 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terminating_namespaces_and_resource_definitions_are_recognized_in_both_encodings() {
-        for kind in ["Namespace", "CustomResourceDefinition", "Pod"] {
-            for deleted in [None, Some("")] {
-                let mut envelope = Envelope::default();
-                envelope.type_meta.kind = kind.into();
-                envelope.object.metadata.deletion_timestamp = deleted.map(Bytes::from);
-                let json = serde_json::json!({ "kind": kind, "metadata": { "deletionTimestamp": deleted } });
-                for value in [[b"k8s\0".to_vec(), envelope.encode_to_vec()].concat(), json.to_string().into()]
-                {
-                    assert_eq!(is_terminating_container(&value), kind != "Pod" && deleted.is_some());
-                }
+    fn metadata_is_read_in_both_encodings() {
+        for (is_terminating, has_owner) in [(false, false), (true, false), (false, true)] {
+            let (deleted, owners) = (is_terminating.then_some(""), Vec::from_iter(has_owner.then_some("")));
+            let mut envelope = Envelope::default();
+            envelope.object.metadata.uid = "u".into();
+            envelope.object.metadata.deletion_timestamp = deleted.map(Bytes::from);
+            envelope.object.metadata.owner_references = owners.iter().copied().map(Bytes::from).collect();
+            let metadata =
+                serde_json::json!({ "uid": "u", "deletionTimestamp": deleted, "ownerReferences": owners });
+            let json = serde_json::json!({ "kind": "Pod", "metadata": metadata });
+            for value in [[PROTOBUF_MAGIC, &envelope.encode_to_vec()].concat(), json.to_string().into()] {
+                assert_eq!(
+                    Metadata::of(&value),
+                    Some(Metadata { uid: "u".into(), is_terminating, has_owner })
+                );
             }
+        }
+        for value in ["", "1", r#"{"metadata":{"deletionTimestamp":"x"}}"#, "k8s:enc:aescbc:v1:key:data"] {
+            assert_eq!(Metadata::of(value.as_bytes()), None, "{value}");
+        }
+    }
+
+    #[test]
+    fn only_a_bound_claim_has_a_volume() {
+        let volume = |resource: &str, value: &[u8]| {
+            claimed_volume(ROOT, format!("{ROOT}{resource}/shop/data").as_bytes(), value)
+        };
+        for bound in [&b"k8s\0\x12\x06\x12\x04\x1a\x02pv"[..], br#"{"spec":{"volumeName":"pv"}}"#] {
+            assert_eq!(
+                volume("persistentvolumeclaims", bound),
+                Some("/registry/persistentvolumes/pv".into())
+            );
+            assert_eq!(volume("pods", bound), None);
+        }
+        for unbound in [&b"k8s\0\x12\x04\x12\x02\x1a\0"[..], br#"{"spec":{}}"#] {
+            assert_eq!(volume("persistentvolumeclaims", unbound), None);
+        }
+    }
+
+    #[test]
+    fn object_belongs_to_its_namespace_and_to_the_definition_of_its_resource() {
+        let (namespace, definition) = ("namespaces/shop", &*format!("{DEFINITIONS}widgets.example.com"));
+        for (path, expected) in [
+            ("services/specs/shop/x", &[namespace][..]),
+            ("example.com/widgets/shop/x", &[namespace, definition]),
+            ("example.com/widgets/x", &[definition]),
+            (namespace, &[namespace]),
+            (definition, &[definition]),
+            ("minions/x", &[]),
+            ("health", &[]),
+        ] {
+            let containers = Container::all_of(ROOT, format!("{ROOT}{path}").as_bytes());
+            let keys: Vec<Bytes> = containers.iter().map(|container| container.key("")).collect();
+            assert_eq!(keys, expected, "{path}");
         }
     }
 

@@ -190,12 +190,13 @@ enum Command {
     /// the backup or snapshot file in --from. It lists the deletions of the selected keys, and undoes
     /// those that you choose. It creates only keys that are absent, so newer writes stay. With
     /// --to-revision or --to-time, it sets the keys back to that point instead, which overwrites
-    /// newer values.
+    /// newer values. For a Kubernetes namespace that is gone or terminating, it finds the point.
     ///
     /// The command shows its changes, and asks before it writes. It skips keys that have or had a
-    /// lease, leaves out any key that changes meanwhile, and stops before the cluster reaches its
+    /// lease, deleted values that a newer one has followed, and objects that Kubernetes would delete
+    /// again. It leaves out any key that changes meanwhile, and stops before the cluster reaches its
     /// quota. It lists what it has left out, and then exits with status 3, or with 1 if it could
-    /// write no key. The status is also 3 if --from may lack later keys.
+    /// write no key. The status is also 3 if --from may lack later values.
     #[command(verbatim_doc_comment, after_help = undo::EXAMPLES)]
     Undo(Box<undo::UndoArgs>),
 

@@ -89,16 +89,14 @@ pub(crate) enum Command {
     )]
     Remove(RemoveArgs),
 
-    /// Create a data directory from a backup, or write some of its keys to a running cluster.
+    /// Create a data directory or a snapshot file from a backup.
     ///
     /// Without --to-revision or --to-time, the command restores the newest state. To restore
     /// several members, restore the same revision on each, with the same --initial-cluster and
     /// --initial-cluster-token. A data directory is never overwritten. TMPDIR needs room for two
     /// snapshots.
     ///
-    /// With --into-cluster, the command sets the selected keys of a running cluster back to the chosen
-    /// point, as "kontiki undo" does with --to-revision or --to-time. That overwrites newer values.
-    /// To get deleted keys back and keep all newer writes, use "kontiki undo" without a point.
+    /// To bring some keys back while the cluster keeps running, use "kontiki undo".
     #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Restore(Box<restore::RestoreArgs>),
 }

@@ -32,10 +32,6 @@ Examples:
   Write a snapshot file that etcd can restore too:
     kontiki backup restore --from s3://backups/kontiki --to-revision 4711 --snapshot-file 4711.db
 
-  Set one prefix of a running cluster back:
-    kontiki backup restore --from s3://backups/kontiki --to-time 2026-03-01T14:29:59Z \\
-      --into-cluster --prefix /app/
-
 For every new cluster, choose a token that the old one has never had, and use it on all members.";
 
 #[derive(Debug, Args)]
@@ -88,7 +84,7 @@ pub(crate) struct RestoreArgs {
 pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
     if args.live.into_cluster {
         let point = restore_point(args.to_revision, args.to_time)?;
-        return Ok(args.live.run(args.identities.open(&args.from)?, args.chain, point)?);
+        return Ok(args.live.run(&args.from, &args.identities, args.chain, point)?);
     }
     let Rebuilt { chain, revision, may_lack_writes, is_outdated, may_have_older_users, .. } =
         restore_all_keys(args)?;

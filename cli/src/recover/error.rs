@@ -13,7 +13,7 @@ use super::settings::SettingsError;
 use crate::backup_source::FutureTime;
 use crate::confirm::NotConfirmed;
 use crate::new_file::NewFileError;
-use crate::output::shell_word;
+use crate::output::shell_path;
 use crate::utl::export::ExportToolError;
 use crate::utl::restore::RestoreError;
 
@@ -45,8 +45,8 @@ pub(crate) enum RecoverError {
         "the WAL is missing, because {wal} does not exist, so nothing was changed. The settings may be wrong. Check \
          that they have the member's --wal-dir, and that this volume is mounted. Only if the WAL is lost, run this \
          command, and then repeat the restore:\n  mkdir -p {path} && chown --reference={owner} {path}",
-        path = shell_word(.wal),
-        owner = shell_word(.member)
+        path = shell_path(.wal),
+        owner = shell_path(.member)
     )]
     WalMissing { wal: PathBuf, member: PathBuf },
     #[error(
@@ -113,7 +113,7 @@ pub(crate) enum RecoverError {
          restored cluster would lack any writes that only this member has. Otherwise run this command and repeat the \
          restore, which then sets the old files aside unread:\n  mkdir {unfinished}",
         cause = finding(.1),
-        unfinished = shell_word(&member_dir(.0).join(UNFINISHED))
+        unfinished = shell_path(&member_dir(.0).join(UNFINISHED))
     )]
     UnknownRevision(PathBuf, ExportToolError),
     #[error(

@@ -1,10 +1,12 @@
-//! The flags of `kontiki undo` and of `kontiki backup restore --into-cluster`, which both become a [`Request`].
+//! The flags of `kontiki undo`, which become a [`Request`].
+//!
+//! `kontiki backup restore --into-cluster` is an older form of the command. It still works, but the help omits it.
 
 use std::path::Path;
 use std::process::ExitCode;
 
-use ::backup::{RestorePoint, Target, Time};
-use clap::{Args, value_parser};
+use ::backup::{RestorePoint, Time};
+use clap::{Arg, Args, value_parser};
 
 use super::Request;
 use super::deletions::Choice;
@@ -26,6 +28,9 @@ Examples:
 
   Undo a range of deletions in a script:
     kontiki undo --prefix /app/ --deleted-at 4711-4750 --yes
+
+  Get a deleted Kubernetes namespace back:
+    kontiki undo --kubernetes-namespace shop
 
   Get an overwritten value back:
     kontiki undo --exact-key /app/config --to-revision 4710";
@@ -77,19 +82,16 @@ pub(crate) struct UndoArgs {
 
 impl UndoArgs {
     fn source(&self) -> Result<Source<'_>, UndoError> {
-        let point = self.to_revision;
         match self.from.as_deref() {
             Some(url) if !Path::new(url).is_file() => {
-                let point = restore_point(self.to_revision, self.to_time)?;
-                let point = Some(point).filter(|point| *point != RestorePoint::Latest);
-                Ok(Source::Backup { target: Box::new(self.identities.open(url)?), chain: self.chain, point })
+                Ok(Source::Backup { url, identities: &self.identities, chain: self.chain })
             }
             _ if self.to_time.is_some() => Err(UndoError::NoTimes),
             _ if self.chain.is_some() => Err(UndoError::NoChains),
             Some(path) => {
-                Ok(Source::Snapshot { path: Path::new(path), skip_hash_check: self.skip_hash_check, point })
+                Ok(Source::Snapshot { path: Path::new(path), skip_hash_check: self.skip_hash_check })
             }
-            None => Ok(Source::Cluster { point }),
+            None => Ok(Source::Cluster),
         }
     }
 }
@@ -98,6 +100,8 @@ pub(crate) fn run(args: &UndoArgs) -> Result<ExitCode, UndoError> {
     let UndoArgs { selection, connection, .. } = args;
     Request {
         source: args.source()?,
+        point: Some(restore_point(args.to_revision, args.to_time)?)
+            .filter(|point| *point != RestorePoint::Latest),
         deleted_at: args.deleted_at,
         selection,
         options: args.options,
@@ -107,7 +111,8 @@ pub(crate) fn run(args: &UndoArgs) -> Result<ExitCode, UndoError> {
 }
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Restore into a running cluster")]
+#[command(next_help_heading = INTO_CLUSTER_HEADING)]
+#[command(mut_args(hide_if_for_cluster))]
 #[command(mut_group("Selection", |flags| flags.requires("into_cluster").conflicts_with_all(OTHER_DESTINATIONS)))]
 #[command(mut_group("Options", |flags| flags.requires("into_cluster").conflicts_with_all(OTHER_DESTINATIONS)))]
 pub(crate) struct IntoClusterArgs {
@@ -126,17 +131,27 @@ pub(crate) struct IntoClusterArgs {
 }
 
 impl IntoClusterArgs {
-    /// Sets the selected keys back to `point` of the backup in `target`.
+    /// Sets the selected keys back to `point` of the backup at `url`.
     pub(crate) fn run(
         &self,
-        target: Target,
+        url: &str,
+        identities: &IdentityArgs,
         chain: Option<u32>,
         point: RestorePoint,
     ) -> Result<ExitCode, UndoError> {
         let IntoClusterArgs { selection, connection, .. } = self;
-        let source = Source::Backup { target: Box::new(target), chain, point: Some(point) };
-        Request { source, deleted_at: None, selection, options: self.options, connection }.run()
+        let source = Source::Backup { url, identities, chain };
+        Request { source, point: Some(point), deleted_at: None, selection, options: self.options, connection }
+            .run()
     }
+}
+
+const INTO_CLUSTER_HEADING: &str = "Restore into a running cluster";
+
+/// Hides the flags of [`IntoClusterArgs`], which include those of the connection.
+fn hide_if_for_cluster(flag: Arg) -> Arg {
+    let is_for_cluster = matches!(flag.get_help_heading(), Some(INTO_CLUSTER_HEADING | "Connection"));
+    if is_for_cluster { flag.hide(true) } else { flag }
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Lists the deletions that an undo can reverse, and finds the keys of those that the operator chooses. It does no I/O.
 //!
-//! A backup or a snapshot file does not have the deletions after its end. The keys that it has and the cluster lacks
-//! stand in for them, as one more row of the list. Only a range without an end includes that row.
+//! A backup or a snapshot file does not have the deletions after its end. The keys that the cluster lacks, and that the
+//! source has at its end or that were written after it, stand in for them as one more row of the list. Only a range without
+//! an end includes that row.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use ::backup::{SavedKey, Time};
+use ::backup::{LastVersion, SavedKey, Time};
 use bytes::Bytes;
 
 use super::plan::{ExistingKeys, Wanted};
@@ -16,6 +17,8 @@ use crate::output::{counted, printable, table};
 
 /// The number of deletions that are listed, except in a dry run.
 const LISTED_DELETIONS_MAX: usize = 20;
+/// The number of lines in which the other deletions are summarized.
+const SUMMARY_LINES_MAX: usize = 10;
 
 /// A range of revisions whose deletions are to be undone. A bound that is `None` is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,21 +98,27 @@ impl<'a> Deletions<'a> {
     pub(super) fn new(reading: &'a Reading) -> Deletions<'a> {
         let mut deletions = Deletions { reading, rows: Vec::new(), unlisted: 0 };
         for (&revision, deletion) in &reading.saved.deletions {
-            let keys: Vec<_> = deletion.keys.iter().map(|(key, version)| (key, *version)).collect();
+            let has_lease = |version: &Option<SavedKey>| version.is_some_and(|version| version.lease != 0);
+            let keys: Vec<_> = deletion.keys.iter().map(|(key, version)| (key, has_lease(version))).collect();
             deletions.add(revision, deletion.time, &keys);
         }
-        let later: Vec<_> = deleted_later(reading).collect();
+        let is_later = |key, last: &LastVersion| {
+            reading.saved.keys.contains_key(key) || last.revision > reading.last_revision
+        };
+        let later: Vec<_> = (reading.saved.last_versions.iter())
+            .filter(|(key, last)| is_later(*key, last) && !reading.live.contains_key(*key))
+            .map(|(key, last)| (key, last.lease != 0))
+            .collect();
         if !later.is_empty() {
             deletions.add(reading.last_revision + 1, None, &later);
         }
         deletions
     }
 
-    fn add(&mut self, revision: i64, time: Option<Time>, keys: &[(&'a Bytes, Option<SavedKey>)]) {
+    /// Adds a deletion of `keys`, each of which comes with whether it had a lease.
+    fn add(&mut self, revision: i64, time: Option<Time>, keys: &[(&'a Bytes, bool)]) {
         let live = &self.reading.live;
-        let mut missing = keys.iter().filter(|(key, version)| {
-            !live.contains_key(*key) && version.is_none_or(|version| version.lease == 0)
-        });
+        let mut missing = keys.iter().filter(|(key, has_lease)| !has_lease && !live.contains_key(*key));
         match missing.next() {
             Some(&(first_missing, _)) => {
                 self.rows.push(Row {
@@ -124,21 +133,22 @@ impl<'a> Deletions<'a> {
         }
     }
 
-    /// Returns the choice of the only row, if there is exactly one.
+    /// Returns the choice that leaves no row out, unless there are several. If there is no row, the plan for all deletions
+    /// shows why no key can be written.
     pub(super) fn only_choice(&self) -> Option<Choice> {
-        let [row] = &self.rows[..] else { return None };
-        self.later_choice().or(Some(Choice { first: Some(row.revision), last: Some(row.revision) }))
+        match &self.rows[..] {
+            [] => Some(Choice::ALL),
+            [row] => {
+                let last = self.later_row().is_none().then_some(row.revision);
+                Some(Choice { first: Some(row.revision), last })
+            }
+            _ => None,
+        }
     }
 
-    /// Returns the choice of all deletions if the list is empty. The plan for them shows why no key can be written.
-    pub(super) fn choice_without_rows(&self) -> Option<Choice> {
-        self.rows.is_empty().then_some(Choice::ALL)
-    }
-
-    /// Returns the choice of the deletions after the end of the source, if they have a row.
-    pub(super) fn later_choice(&self) -> Option<Choice> {
-        let row = self.rows.last().filter(|row| row.revision > self.reading.last_revision)?;
-        Some(Choice { first: Some(row.revision), last: None })
+    /// Returns the row of the deletions after the end of the source.
+    fn later_row(&self) -> Option<&Row<'a>> {
+        self.rows.last().filter(|row| row.revision > self.reading.last_revision)
     }
 
     /// Returns the versions that the deletions of `choice` have removed. Of several deletions of a key, the last counts.
@@ -159,7 +169,7 @@ impl<'a> Deletions<'a> {
         if includes_later {
             keys.extend(deleted_later(self.reading).map(|(key, version)| (key.clone(), version)));
         }
-        if keys.is_empty() {
+        if keys.is_empty() && !(includes_later && self.later_row().is_some()) {
             return Err(if self.rows.is_empty() {
                 ChoiceError::NothingDeleted
             } else {
@@ -169,6 +179,7 @@ impl<'a> Deletions<'a> {
         Ok(Wanted {
             keys,
             existing: ExistingKeys::Keep,
+            point: None,
             lacks_writes_after: includes_later.then_some(last_revision),
         })
     }
@@ -185,27 +196,29 @@ impl<'a> Deletions<'a> {
         } else {
             format!("The history has the revisions {first} to {last}.")
         }];
-        let mut listed: Vec<&Row<'_>> = self.rows.iter().collect();
+        let (mut listed, mut others): (Vec<&Row<'_>>, _) = (self.rows.iter().collect(), Vec::new());
         if !lists_all {
             listed.sort_by_key(|row| Reverse((row.revision > last, row.missing, row.revision)));
-            listed.truncate(LISTED_DELETIONS_MAX);
+            others = listed.split_off(LISTED_DELETIONS_MAX.min(listed.len()));
+            others.sort_by_key(|row| row.revision);
             listed.sort_by_key(|row| row.revision);
         }
         if !listed.is_empty() {
             lines.push(self.table(&listed));
         }
-        if self.later_choice().is_some() {
+        if self.later_row().is_some() {
             lines.push(format!(
-                "The row {}- has the keys that the source has and the cluster lacks. The source cannot know when or \
-                 why they were deleted.",
+                "The row {}- has the keys that were deleted after the end of the source, which cannot know when or why.",
                 last + 1
             ));
         }
-        if listed.len() < self.rows.len() {
+        if !others.is_empty() {
             lines.push(format!(
-                "These are the largest of {} deletions, which begin at revision {}. --dry-run lists them all.",
-                self.rows.len(),
-                self.rows[0].revision
+                "The list leaves out {} of the same size or smaller. These lines summarize them by the prefixes of \
+                 their keys:\n{}\nA range also has all other deletions within it. To see each one, select fewer keys, \
+                 or add --dry-run.",
+                counted(others.len() as u64, "deletion"),
+                summarize(&others)
             ));
         }
         if self.unlisted > 0 {
@@ -235,6 +248,31 @@ impl<'a> Deletions<'a> {
     }
 }
 
+/// Returns a table of `rows`, which are in the order of their revisions, with one line for each prefix of their keys.
+/// The prefixes are as long as the number of lines allows.
+fn summarize(rows: &[&Row<'_>]) -> String {
+    let group = |depth| {
+        let mut groups: BTreeMap<&[u8], Vec<&Row<'_>>> = BTreeMap::new();
+        for row in rows {
+            let slashes = row.first_missing.iter().enumerate().filter(|(_, byte)| **byte == b'/');
+            let len = slashes.take(depth).last().map_or(0, |(index, _)| index + 1);
+            groups.entry(&row.first_missing[..len]).or_default().push(row);
+        }
+        groups
+    };
+    let deeper = (0..SUMMARY_LINES_MAX).map(group).take_while(|groups| groups.len() <= SUMMARY_LINES_MAX);
+    let cells = |rows: Vec<&Row<'_>>| {
+        vec![
+            format!("{}-{}", rows[0].revision, rows[rows.len() - 1].revision),
+            rows.len().to_string(),
+            rows.iter().map(|row| row.missing).sum::<usize>().to_string(),
+            printable(rows[0].first_missing),
+        ]
+    };
+    let header = ["REVISIONS", "DELETIONS", "MISSING", "FIRST KEY"];
+    table(&header, &[0, 1, 2], deeper.last().unwrap_or_default().into_values().map(cells))
+}
+
 /// Returns the keys that the source has at its end, and that the cluster lacks.
 fn deleted_later(reading: &Reading) -> impl Iterator<Item = (&Bytes, Option<SavedKey>)> {
     let absent = reading.saved.keys.iter().filter(|(key, _)| !reading.live.contains_key(*key));
@@ -252,7 +290,7 @@ mod tests {
     /// Returns a backup with one revision for each word, from 2 on. `a=x` is a write, and `a` a deletion. The value
     /// `lock` has a lease. The cluster has the keys in `live`.
     fn backup(first_revision: i64, versions: &str, live: &[&'static str]) -> Reading {
-        let mut saved = SavedKeys::new(first_revision).unwrap();
+        let mut saved = SavedKeys::new(first_revision, |_| false).unwrap();
         let mut last_revision = 1;
         for word in versions.split_whitespace() {
             last_revision += 1;
@@ -267,11 +305,15 @@ mod tests {
             };
             saved.add(&kv, None).unwrap();
         }
-        let state = LiveKey { mod_revision: 99, lease: 0, digest: ValueDigest::default() };
+        let state =
+            LiveKey { mod_revision: 99, lease: 0, digest: ValueDigest::default(), is_terminating: false };
         Reading {
             saved,
             live: live.iter().map(|key| (Bytes::from(*key), state)).collect(),
             cluster_id: 1,
+            endpoint: client::Endpoint::parse("localhost:2379", false),
+            cluster_revision: 99,
+            chain: Some(1),
             point: None,
             last_revision,
             is_copy: true,
@@ -325,18 +367,22 @@ mod tests {
             |live| Deletions::new(&backup(1, "l=lock l a=1 a b=1 b b=2 c=1", live)).only_choice();
         assert_eq!(only_choice(&["b", "c"]), "5".parse().ok());
         assert_eq!(only_choice(&["a", "b"]), "10-".parse().ok());
-        assert_eq!(only_choice(&["a", "b", "c"]), None);
+        assert_eq!(only_choice(&["a", "b", "c"]), Some(Choice::ALL));
         assert_eq!(only_choice(&["b"]), None);
     }
 
     #[test]
-    fn long_list_is_shortened_and_says_where_it_begins() {
-        let versions: Vec<String> = (0..30).map(|number| format!("k{number}=1 k{number}")).collect();
+    fn long_list_is_shortened_and_summarizes_the_rest() {
+        let mistaken = (0..300).map(|number| format!("/app/users/{number}/name"));
+        let keys = mistaken.chain((0..30).map(|number| format!("/app/jobs/{number}")));
+        let versions: Vec<String> = keys.map(|key| format!("{key}=1 {key}")).collect();
         let reading = backup(1, &versions.join(" "), &[]);
-        let rows = |list: &str| list.lines().filter(|line| line.contains("  k")).count();
+        let rows = |list: &str| list.lines().filter(|line| line.contains("  /app/")).count();
         let list = Deletions::new(&reading).describe(false);
-        assert_eq!(rows(&list), LISTED_DELETIONS_MAX);
-        assert!(list.contains("30 deletions, which begin at revision 3."), "{list}");
-        assert_eq!(rows(&Deletions::new(&reading).describe(true)), 30);
+        assert_eq!(rows(&list), LISTED_DELETIONS_MAX + 2);
+        assert!(list.contains("leaves out 310 deletions"), "{list}");
+        assert!(list.contains("    3-601        300      300  /app/users/0/name\n"), "{list}");
+        assert!(list.contains("  603-621         10       10  /app/jobs/0\n"), "{list}");
+        assert_eq!(rows(&Deletions::new(&reading).describe(true)), 330);
     }
 }

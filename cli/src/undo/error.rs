@@ -5,9 +5,10 @@ use std::path::PathBuf;
 
 use engine::snapshot::bbolt::read;
 
+use super::advice::Omissions;
 use super::deletions::ChoiceError;
+use super::namespace::NamespaceError;
 use super::quotas::QuotaError;
-use super::report::Omissions;
 use super::write::StopCause;
 use crate::backup_source::FutureTime;
 use crate::cluster::{CommandError, RequestError};
@@ -30,6 +31,8 @@ pub(crate) enum UndoError {
     FutureTime(#[from] FutureTime),
     #[error(transparent)]
     Choice(#[from] ChoiceError),
+    #[error(transparent)]
+    Namespace(#[from] NamespaceError),
     #[error(transparent)]
     Quota(#[from] QuotaError),
     #[error("cannot write the output: {0}")]
@@ -88,16 +91,10 @@ pub(crate) enum UndoError {
          --chain {chain} --to-revision {revision}"
     )]
     Outdated { chain: u32, revision: i64 },
-    #[error(
-        "{0} was already terminating at that point, so Kubernetes would delete it again with all its objects. \
-         Choose a point before the deletion began, with --to-revision; `kontiki history {0}` shows its versions, and \
-         takes a backup with --from"
-    )]
-    Terminating(String),
-    #[error(
-        "the NOSPACE alarm is active, so the cluster would reject the keys. Run `kontiki status` to see what to do"
-    )]
+    #[error("the NOSPACE alarm is active, so the cluster would reject the keys")]
     Alarm,
+    #[error("{cause}\n{remedy}")]
+    NoSpace { cause: Box<UndoError>, remedy: String },
     #[error(
         "{cause}\nThe command has stopped after {written} of {total} keys. {}Run it again to see what remains, and \
          to write it.",
@@ -106,10 +103,10 @@ pub(crate) enum UndoError {
     Stopped { cause: Box<StopCause>, written: u64, unknown: u64, total: u64 },
     #[error(
         "the command has left out {}, as listed above. Another run with --to-revision or --to-time would replace a \
-         key that has changed, so look at it with `kontiki history` first",
+         key that has changed, so look at it with `kontiki history` first.{omissions}",
         counted(*left_out, "key")
     )]
-    Incomplete { written: u64, left_out: u64 },
+    Incomplete { written: u64, left_out: u64, omissions: Omissions },
     #[error("the result is incomplete.{omissions}")]
     Omitted { omissions: Omissions },
 }
@@ -122,6 +119,18 @@ impl UndoError {
             UndoError::Stopped { written, unknown, .. } => written + unknown > 0,
             UndoError::Incomplete { written, .. } => *written > 0,
             UndoError::Omitted { .. } => true,
+            UndoError::NoSpace { cause, .. } => cause.is_partial(),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the cluster needs more space before another run can succeed.
+    pub(super) fn lacks_space(&self) -> bool {
+        match self {
+            UndoError::Alarm | UndoError::Quota(QuotaError::NoRoom(_)) => true,
+            UndoError::Stopped { cause, .. } => {
+                matches!(**cause, StopCause::Alarm | StopCause::Quota(QuotaError::NoRoom(_)))
+            }
             _ => false,
         }
     }

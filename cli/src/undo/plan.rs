@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ::backup::{LastVersion, SavedKey, SavedKeys, ValueDigest};
+use ::backup::{KeyState, LastVersion, SavedKey, SavedKeys, ValueDigest};
 use bytes::Bytes;
 use clap::Args;
+
+use crate::kubernetes;
 
 /// The operator's choices for an undo.
 #[derive(Clone, Copy, Debug, Default, Args)]
@@ -40,6 +42,7 @@ pub(super) struct LiveKey {
     pub(super) mod_revision: i64,
     pub(super) lease: i64,
     pub(super) digest: ValueDigest,
+    pub(super) is_terminating: bool,
 }
 
 /// The versions that the operator wants back.
@@ -48,6 +51,8 @@ pub(super) struct Wanted {
     /// The version of each key, or `None` if its value has been compacted.
     pub(super) keys: BTreeMap<Bytes, Option<SavedKey>>,
     pub(super) existing: ExistingKeys,
+    /// The revision whose state is wanted. Without one, the last values are wanted, and no older ones are written.
+    pub(super) point: Option<i64>,
     /// The revision after which no write is in `keys`, if such a write counts as missing. It does not if the operator
     /// has ruled out all later writes, by naming the last deletion or by having new keys deleted.
     pub(super) lacks_writes_after: Option<i64>,
@@ -57,6 +62,8 @@ pub(super) struct Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExistingKeys {
     Keep,
+    /// The wanted versions replace those that Kubernetes is deleting.
+    SetBackTerminating,
     /// The wanted versions replace newer ones.
     SetBack,
     /// The wanted versions replace newer ones, and all other keys are deleted.
@@ -76,21 +83,30 @@ impl Wanted {
         Wanted {
             keys: saved.keys.iter().map(|(key, version)| (key.clone(), Some(*version))).collect(),
             existing,
+            point: Some(point),
             lacks_writes_after: (!options.delete_new_keys).then_some(point),
         }
+    }
+
+    /// Returns whether it counts as missing if a wanted key had a later value.
+    pub(super) fn reports_later_writes(&self) -> bool {
+        self.point.is_none() || self.lacks_writes_after.is_some()
     }
 
     /// Decides about one key. Returns `None` if the undo does not concern it.
     fn action(&self, key: &Bytes, last: Option<&LastVersion>, live: Option<&LiveKey>) -> Option<Action> {
         match (self.keys.get(key), live) {
-            (Some(Some(saved)), None) => Some(action_for_absent(saved, last)),
+            (Some(Some(saved)), None) => Some(self.action_for_absent(saved, last)),
             (Some(Some(saved)), Some(live)) => Some(self.action_for_existing(saved, live)),
             (Some(None), None) => Some(Action::SkipCompacted),
             (Some(None), Some(_)) => Some(Action::KeepChanged),
-            (None, None) => (last?.revision > self.lacks_writes_after?).then_some(Action::SkipLater),
+            (None, None) => {
+                let action = if last?.lease == 0 { Action::SkipLater } else { Action::SkipLeased };
+                (last?.revision > self.lacks_writes_after?).then_some(action)
+            }
             (None, Some(live)) => match self.existing {
                 ExistingKeys::Keep => None,
-                ExistingKeys::SetBack => Some(Action::KeepNew),
+                ExistingKeys::SetBack | ExistingKeys::SetBackTerminating => Some(Action::KeepNew),
                 ExistingKeys::SetBackOrDelete if live.lease != 0 => Some(Action::SkipLeased),
                 ExistingKeys::SetBackOrDelete => Some(Action::Delete),
             },
@@ -100,23 +116,31 @@ impl Wanted {
     fn action_for_existing(&self, saved: &SavedKey, live: &LiveKey) -> Action {
         if saved.digest == live.digest && saved.lease == live.lease {
             Action::KeepEqual
-        } else if self.existing == ExistingKeys::Keep {
+        } else if self.existing == ExistingKeys::Keep
+            || (self.existing == ExistingKeys::SetBackTerminating && !live.is_terminating)
+        {
             Action::KeepChanged
         } else if saved.lease != 0 || live.lease != 0 {
             Action::SkipLeased
+        } else if saved.state != KeyState::Active {
+            Action::SkipTerminating
         } else {
             Action::Replace
         }
     }
-}
 
-fn action_for_absent(saved: &SavedKey, last: Option<&LastVersion>) -> Action {
-    if saved.lease != 0 {
-        Action::SkipLeased
-    } else if last.is_some_and(|last| last.digest != saved.digest) {
-        Action::CreateOlder
-    } else {
-        Action::Create
+    fn action_for_absent(&self, saved: &SavedKey, last: Option<&LastVersion>) -> Action {
+        if saved.lease != 0 {
+            Action::SkipLeased
+        } else if saved.state != KeyState::Active {
+            Action::SkipTerminating
+        } else if last.is_none_or(|last| last.digest == saved.digest) || !self.reports_later_writes() {
+            Action::Create
+        } else if self.point.is_some() {
+            Action::CreateOlder
+        } else {
+            Action::SkipLater
+        }
     }
 }
 
@@ -124,7 +148,7 @@ fn action_for_absent(saved: &SavedKey, last: Option<&LastVersion>) -> Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Action {
     Create,
-    /// The key is absent, and its last value was another one than the wanted one.
+    /// The key is absent, and its last value was another one than that at the point.
     CreateOlder,
     Replace,
     Delete,
@@ -133,8 +157,14 @@ pub(super) enum Action {
     SkipLeased,
     /// The key was deleted at the revision of the compaction, which has removed its value.
     SkipCompacted,
-    /// The key is absent, and was written only after the wanted versions.
+    /// The key is absent, and its last value was written after the wanted versions.
     SkipLater,
+    /// The wanted version is an object that Kubernetes was deleting.
+    SkipTerminating,
+    /// The key is an object in a namespace, or of a resource, that Kubernetes is deleting.
+    SkipInTerminating,
+    /// The key is an Event of Kubernetes. It has a lease, and nothing depends on it.
+    SkipEvent,
     KeepChanged,
     KeepNew,
     KeepEqual,
@@ -150,11 +180,19 @@ impl Action {
             Action::Delete => ("Delete", "created since then"),
             Action::SkipLeased => ("Skip", "attached to a lease, then or now"),
             Action::SkipCompacted => ("Skip", "the value has been compacted"),
-            Action::SkipLater => ("Skip", "missing, but written only later"),
+            Action::SkipLater => ("Skip", "missing, but the last value was written later"),
+            Action::SkipTerminating => ("Skip", "already terminating in that version"),
+            Action::SkipInTerminating => ("Skip", "the namespace or the resource definition is terminating"),
+            Action::SkipEvent => ("Skip", "Events, which expire anyway"),
             Action::KeepChanged => ("Keep", "changed since then"),
             Action::KeepNew => ("Keep", "created since then"),
             Action::KeepEqual => ("Keep", "unchanged"),
         }
+    }
+
+    /// Returns whether the action writes a value.
+    pub(super) fn puts(self) -> bool {
+        matches!(self, Action::Create | Action::CreateOlder | Action::Replace)
     }
 
     /// Returns whether the action destroys a value that the cluster has.
@@ -178,15 +216,21 @@ pub(super) struct Step {
     pub(super) mod_revision: i64,
 }
 
-/// Returns one step for each key that the undo concerns, sorted by action and then by key.
+/// Returns one step for each key that the undo concerns, sorted by action and then by key. The keys of Kubernetes begin
+/// with `kubernetes_root`.
 pub(super) fn plan(
     wanted: &Wanted,
     last_versions: &BTreeMap<Bytes, LastVersion>,
     live: &BTreeMap<Bytes, LiveKey>,
+    kubernetes_root: &str,
 ) -> Vec<Step> {
     let step = |key: &Bytes| {
+        let action = match wanted.action(key, last_versions.get(key), live.get(key))? {
+            Action::SkipLeased if kubernetes::is_event(kubernetes_root, key) => Action::SkipEvent,
+            action => action,
+        };
         Some(Step {
-            action: wanted.action(key, last_versions.get(key), live.get(key))?,
+            action,
             key: key.clone(),
             saved: wanted.keys.get(key).copied().flatten(),
             mod_revision: live.get(key).map_or(0, |live| live.mod_revision),
@@ -203,9 +247,7 @@ pub(super) fn plan(
 /// An object is usually created after those that it refers to. The garbage collector of Kubernetes would delete a
 /// Pod that came back before its ReplicaSet.
 pub(super) fn writes(mut steps: Vec<Step>) -> Vec<Step> {
-    steps.retain(|step| {
-        matches!(step.action, Action::Create | Action::CreateOlder | Action::Replace | Action::Delete)
-    });
+    steps.retain(|step| step.action.puts() || step.action == Action::Delete);
     steps.sort_by_key(|step| step.saved.map_or(i64::MAX, |saved| saved.create_revision));
     steps
 }
@@ -225,11 +267,16 @@ mod tests {
     }
 
     fn live(value: &str, lease: i64) -> LiveKey {
-        LiveKey { mod_revision: 9, lease, digest: ValueDigest::of(value.as_bytes()) }
+        LiveKey { mod_revision: 9, lease, digest: ValueDigest::of(value.as_bytes()), is_terminating: false }
+    }
+
+    fn last_version(revision: i64, value: &str) -> LastVersion {
+        let digest = ValueDigest::of(value.as_bytes());
+        LastVersion { revision, lease: 0, state: KeyState::Active, digest, deleted_at: Some(revision + 1) }
     }
 
     fn wanted(keys: BTreeMap<Bytes, Option<SavedKey>>, existing: ExistingKeys) -> Wanted {
-        Wanted { keys, existing, lacks_writes_after: Some(POINT) }
+        Wanted { keys, existing, point: Some(POINT), lacks_writes_after: Some(POINT) }
     }
 
     #[test]
@@ -242,7 +289,7 @@ mod tests {
                 let then = BTreeMap::from_iter(then.map(|lease| ("k".into(), saved(2, lease))));
                 let now = BTreeMap::from_iter(now.map(|lease| ("k".into(), live(value, lease))));
                 let steps =
-                    writes(plan(&wanted(then, ExistingKeys::SetBackOrDelete), &BTreeMap::new(), &now));
+                    writes(plan(&wanted(then, ExistingKeys::SetBackOrDelete), &BTreeMap::new(), &now, "/"));
                 assert!(steps.is_empty(), "{steps:?}");
             }
         }
@@ -255,7 +302,7 @@ mod tests {
             .map(|(key, value)| (key.into(), live(value, 0)))
             .into();
         let written = |existing| -> Vec<u8> {
-            let steps = plan(&wanted(then.clone().into(), existing), &BTreeMap::new(), &now);
+            let steps = plan(&wanted(then.clone().into(), existing), &BTreeMap::new(), &now, "/");
             writes(steps).into_iter().flat_map(|step| step.key).collect()
         };
         assert_eq!(written(ExistingKeys::SetBack), b"cba");
@@ -266,7 +313,7 @@ mod tests {
     #[test]
     fn absent_key_that_was_written_after_the_point_is_never_passed_over_silently() {
         let action = |version: Option<Option<SavedKey>>, revision, value: &str| {
-            let last = LastVersion { revision, digest: ValueDigest::of(value.as_bytes()), is_deleted: true };
+            let last = last_version(revision, value);
             let keys = BTreeMap::from_iter(version.map(|version| ("k".into(), version)));
             wanted(keys, ExistingKeys::SetBack).action(&"k".into(), Some(&last), None)
         };
@@ -275,5 +322,16 @@ mod tests {
         assert_eq!(action(Some(saved(2, 0)), POINT + 1, "new"), Some(Action::CreateOlder));
         assert_eq!(action(Some(saved(2, 0)), POINT + 1, "old"), Some(Action::Create));
         assert_eq!(action(Some(None), POINT, "old"), Some(Action::SkipCompacted));
+    }
+
+    #[test]
+    fn older_value_is_never_written_without_a_point() {
+        for lacks_writes_after in [None, Some(POINT)] {
+            let keys = BTreeMap::from([("k".into(), saved(2, 0))]);
+            let wanted = Wanted { keys, existing: ExistingKeys::Keep, point: None, lacks_writes_after };
+            let action = |value| wanted.action(&"k".into(), Some(&last_version(POINT + 1, value)), None);
+            assert_eq!(action("new"), Some(Action::SkipLater));
+            assert_eq!(action("old"), Some(Action::Create));
+        }
     }
 }

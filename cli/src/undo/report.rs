@@ -3,9 +3,9 @@
 use std::fmt;
 use std::io::{self, IsTerminal};
 
+use super::advice::Omissions;
 use super::error::UndoError;
-use super::plan::{Action, Step, Wanted};
-use super::source::Reading;
+use super::plan::{Action, Step};
 use super::write::{StopCause, Tally};
 use crate::output::{counted, note, print_line, printable};
 
@@ -27,7 +27,7 @@ pub(super) fn show(steps: &[Step], lists_all: bool) -> Result<(), UndoError> {
         let action = group[0].action;
         let (verb, reason) = action.words();
         let keys = counted(group.len() as u64, "key");
-        if action == Action::KeepEqual {
+        if matches!(action, Action::KeepEqual | Action::SkipEvent) {
             print(format_args!("{verb} {keys} ({reason})."))?;
             continue;
         }
@@ -44,111 +44,9 @@ pub(super) fn show(steps: &[Step], lists_all: bool) -> Result<(), UndoError> {
     Ok(())
 }
 
-/// Warns if `steps` destroy values that the cluster has.
-pub(super) fn warn_of_overwrites(steps: &[Step]) {
-    let overwritten = steps.iter().filter(|step| step.action.overwrites()).count() as u64;
-    if overwritten > 0 {
-        let values = counted(overwritten, "newer value");
-        note(format_args!(
-            "warning: This overwrites or deletes {values}. With --only-missing, existing keys stay as they are."
-        ));
-    }
-}
-
-/// The parts of what the operator wants that a plan does not bring back. It is displayed as one line for each part.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Omissions {
-    leased: u64,
-    compacted: u64,
-    later: u64,
-    older: u64,
-    /// The first and the last of the revisions about which nothing is known.
-    gap: Option<(i64, i64)>,
-}
-
-impl Omissions {
-    /// Counts the omissions of `steps`. A gap after a point only causes a warning, because the state at that point is
-    /// known in full.
-    pub(super) fn new(steps: &[Step], wanted: &Wanted, reading: &Reading) -> Omissions {
-        let count = |action| steps.iter().filter(|step| step.action == action).count() as u64;
-        let mut omissions = Omissions {
-            leased: count(Action::SkipLeased),
-            compacted: count(Action::SkipCompacted),
-            ..Omissions::default()
-        };
-        if wanted.lacks_writes_after.is_some() {
-            omissions.later = count(Action::SkipLater);
-            omissions.older = count(Action::CreateOlder);
-            match (reading.gap, reading.point) {
-                (Some(gap), Some(_)) => note(format_args!("warning: {}", describe_gap(gap))),
-                (gap, _) => omissions.gap = gap,
-            }
-        }
-        omissions
-    }
-
-    /// Warns of a gap before the operator confirms. A key that has been created with an older value exists, so a later
-    /// undo from a better source would keep it.
-    pub(super) fn warn_of_gap(&self) {
-        if let Some(gap) = self.gap {
-            note(format_args!("warning: {} If you have a newer source, use that first.", describe_gap(gap)));
-        }
-    }
-
-    /// Fails unless nothing is omitted.
-    pub(super) fn check(self) -> Result<(), UndoError> {
-        if self == Omissions::default() { Ok(()) } else { Err(UndoError::Omitted { omissions: self }) }
-    }
-}
-
-impl fmt::Display for Omissions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.leased > 0 {
-            let keys = counted(self.leased, "key");
-            write!(
-                f,
-                "\nThe command skips {keys} with a lease, as listed above. Only its owner can write such a key."
-            )?;
-        }
-        if self.compacted > 0 {
-            let keys = counted(self.compacted, "key");
-            write!(
-                f,
-                "\nA compaction has removed the value of {keys}. Give an older snapshot or a backup with --from."
-            )?;
-        }
-        if self.later > 0 {
-            write!(
-                f,
-                "\nThe cluster still lacks {} that had been written later.",
-                counted(self.later, "key")
-            )?;
-        }
-        if self.older > 0 {
-            write!(
-                f,
-                "\nThe command brings back {} with an older value than the last.",
-                counted(self.older, "key")
-            )?;
-        }
-        if self.later + self.older > 0 {
-            f.write_str(
-                "\n`kontiki undo` without a point takes the last value of each absent key, from the cluster's history \
-                 or from a backup that has its deletion. `kontiki history KEY` shows the values.",
-            )?;
-        }
-        if let Some(gap) = self.gap {
-            write!(f, "\n{}", describe_gap(gap))?;
-        }
-        Ok(())
-    }
-}
-
-fn describe_gap((first, last): (i64, i64)) -> String {
-    format!(
-        "Neither the source nor the cluster's history has the revisions {first} to {last}. If keys were written then \
-         and deleted since, they stay missing or get an older value, and cannot be listed."
-    )
+/// Fails unless nothing is omitted.
+pub(super) fn check(omissions: Omissions) -> Result<(), UndoError> {
+    if omissions.is_empty() { Ok(()) } else { Err(UndoError::Omitted { omissions }) }
 }
 
 /// Says what has been written, and fails unless that is all `total` keys and there are no `omissions`.
@@ -172,7 +70,9 @@ pub(super) fn conclude(
     let unknown = unknown.len() as u64;
     match end {
         Err(cause) => Err(UndoError::Stopped { cause: cause.into(), written, unknown, total }),
-        Ok(()) if written < total => Err(UndoError::Incomplete { written, left_out: total - written }),
-        Ok(()) => omissions.check().and(printed),
+        Ok(()) if written < total => {
+            Err(UndoError::Incomplete { written, left_out: total - written, omissions })
+        }
+        Ok(()) => check(omissions).and(printed),
     }
 }

@@ -50,12 +50,11 @@ impl Layout {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the keys would add about {} to the database of member {name}, which has {} of a quota of {}. That is too \
-     close to the NOSPACE alarm, which stops the writes of all clients. Deleted keys take space until they are \
-     compacted, so run `etcdctl compaction` and `etcdctl defrag`, raise --quota-backend-bytes, or select fewer keys{}",
+     close to the NOSPACE alarm, which stops the writes of all clients.{}",
     size(*growth_bytes),
     size(*size_bytes),
     size(*quota_bytes),
-    if *is_assumed { ". This member does not report its quota. If it has a larger one, add --ignore-quota" } else { "" }
+    if *is_assumed { " This member does not report its quota. If it has a larger one, add --ignore-quota." } else { "" }
 )]
 pub(crate) struct NoRoom {
     name: String,

@@ -11,9 +11,9 @@ use net::pb::etcdserverpb::RangeRequest;
 use net::pb::mvccpb::KeyValue;
 
 use crate::cluster::CommandError;
-use crate::kubernetes::{self, namespace_prefix};
+use crate::kubernetes::{self, Container, namespace_prefix};
 use crate::kv::{KeyRange, Pages};
-use crate::output::{Progress, printable};
+use crate::output::{Progress, shell_word};
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("selected").multiple(true))]
@@ -32,7 +32,7 @@ pub(super) struct Selection {
     kubernetes_namespace: Vec<String>,
 
     /// The --etcd-prefix of kube-apiserver
-    #[arg(long, value_name = "PREFIX", default_value = kubernetes::ROOT, requires = "kubernetes_namespace")]
+    #[arg(long, value_name = "PREFIX", default_value = kubernetes::ROOT)]
     #[arg(value_parser = clap::builder::StringValueParser::new().map(|root| format!("/{root}/").replace("//", "/")))]
     kubernetes_prefix: String,
 }
@@ -65,15 +65,41 @@ impl Selection {
                     && namespace_prefix(&self.kubernetes_prefix, name, key).is_none()
             });
         }
-        let flag = |name, value: &[u8]| format!("--{name} {}", printable(value));
-        (prefixes.iter().map(|prefix| flag("prefix", prefix)))
-            .chain(exact.iter().map(|key| flag("exact-key", key)))
-            .chain(namespaces.iter().map(|name| flag("kubernetes-namespace", name.as_bytes())))
-            .collect()
+        flags(&prefixes, &exact, &namespaces)
     }
 
-    pub(super) fn is_of_kubernetes(&self, key: &[u8]) -> bool {
-        key.starts_with(self.kubernetes_prefix.as_bytes())
+    /// Returns the flags that select the keys, apart from `--kubernetes-prefix`.
+    pub(super) fn flags(&self) -> String {
+        flags(&self.prefix, &self.exact_key, &self.kubernetes_namespace).join(" ")
+    }
+
+    /// Returns the prefix of all keys of Kubernetes, which ends with a slash.
+    pub(super) fn kubernetes_root(&self) -> &str {
+        &self.kubernetes_prefix
+    }
+
+    /// Returns `--kubernetes-prefix` after a space, or nothing if it has its default.
+    pub(super) fn kubernetes_root_flag(&self) -> String {
+        match self.kubernetes_root() {
+            kubernetes::ROOT => String::new(),
+            root => format!(" --kubernetes-prefix {}", shell_word(root.as_bytes())),
+        }
+    }
+
+    /// Returns whether a selected key may be one of Kubernetes.
+    pub(super) fn overlaps_kubernetes(&self) -> bool {
+        let root = self.kubernetes_prefix.as_bytes();
+        self.exact_keys().any(|key| key.starts_with(root))
+            || self.prefix.iter().any(|prefix| prefix.starts_with(root) || root.starts_with(prefix))
+    }
+
+    pub(super) fn namespaces(&self) -> &[String] {
+        &self.kubernetes_namespace
+    }
+
+    /// Returns whether one namespace is selected, and nothing else.
+    pub(super) fn is_one_namespace(&self) -> bool {
+        self.kubernetes_namespace.len() == 1 && self.prefix.is_empty() && self.exact_key.is_empty()
     }
 
     fn exact_keys(&self) -> impl Iterator<Item = Bytes> {
@@ -83,8 +109,8 @@ impl Selection {
             .chain(self.exact_key.iter().cloned())
     }
 
-    fn namespace_key(&self, name: &str) -> Bytes {
-        format!("{}namespaces/{name}", self.kubernetes_prefix).into()
+    pub(super) fn namespace_key(&self, name: &str) -> Bytes {
+        Container::Namespace(name.to_owned()).key(&self.kubernetes_prefix)
     }
 
     fn namespace_prefix<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
@@ -138,6 +164,18 @@ impl Selection {
         }
         Ok(())
     }
+}
+
+fn flags<'k>(
+    prefixes: &[Bytes],
+    exact: impl IntoIterator<Item = &'k Bytes>,
+    namespaces: &[String],
+) -> Vec<String> {
+    let flag = |name, value: &[u8]| format!("--{name} {}", shell_word(value));
+    (prefixes.iter().map(|prefix| flag("prefix", prefix)))
+        .chain(exact.into_iter().map(|key| flag("exact-key", key)))
+        .chain(namespaces.iter().map(|name| flag("kubernetes-namespace", name.as_bytes())))
+        .collect()
 }
 
 async fn scan<E: From<CommandError>>(

@@ -1,16 +1,18 @@
 //! Reads everything that an undo needs, from one of three sources and from the cluster, before any question is asked.
 //!
 //! A backup or a snapshot file ends before the present. The cluster's history after that end is read too, as far as it
-//! is left, but only to name the keys that the source lacks. No value is taken from it, because a cluster with the same
-//! ID may have had another history since.
+//! is left, but only to learn which keys had later values. No value is taken from it, because a cluster with the same ID
+//! may have had another history since.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
-use ::backup::{Error, Extract, ExtractError, IsSelected, RestorePoint, SavedKeys, Target};
+use ::backup::{
+    Error, Extract, ExtractError, KeyFilter, KeyState, RestorePoint, SavedKey, SavedKeys, Target,
+};
 use bytes::Bytes;
-use client::Client;
+use client::{Client, Endpoint};
 use net::pb::etcdserverpb::ResponseHeader;
 
 use super::cluster_history::Cluster;
@@ -18,14 +20,16 @@ use super::error::UndoError;
 use super::plan::{LiveKey, Options};
 use super::report::print;
 use super::selection::Selection;
-use crate::backup_source::{describe_choice, show_progress};
-use crate::output::note;
+use crate::backup_source::{IdentityArgs, describe_choice, show_progress};
+use crate::kubernetes::is_terminating;
+use crate::output::{note, shell_path, shell_word};
 
-/// The place from which the earlier versions come. Without a `point`, its deletions are read.
+/// The place from which the earlier versions come.
+#[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
-    Cluster { point: Option<i64> },
-    Snapshot { path: &'a Path, skip_hash_check: bool, point: Option<i64> },
-    Backup { target: Box<Target>, chain: Option<u32>, point: Option<RestorePoint> },
+    Cluster,
+    Snapshot { path: &'a Path, skip_hash_check: bool },
+    Backup { url: &'a str, identities: &'a IdentityArgs, chain: Option<u32> },
 }
 
 /// All that has been read about the selected keys.
@@ -35,6 +39,12 @@ pub(super) struct Reading {
     pub(super) live: BTreeMap<Bytes, LiveKey>,
     /// The ID of the cluster at the endpoints.
     pub(super) cluster_id: u64,
+    /// The member that has been read.
+    pub(super) endpoint: Endpoint,
+    /// The revision that this member had then.
+    pub(super) cluster_revision: i64,
+    /// The chain that has been read, if the source is a backup.
+    pub(super) chain: Option<u32>,
     /// The revision that the operator has named, by its number or its time.
     pub(super) point: Option<i64>,
     /// The last revision of the source.
@@ -47,6 +57,17 @@ pub(super) struct Reading {
     pub(super) may_lack_writes: bool,
 }
 
+impl Reading {
+    /// For a terminating `version`, returns the first and the last revision at which the source has its last active one.
+    pub(super) fn last_active(&self, version: &SavedKey) -> Option<(i64, i64)> {
+        let KeyState::Terminating { last_active } = version.state else { return None };
+        let (first, last) = last_active?;
+        // A snapshot file may still hold versions that are compacted. A backup can also restore those before a point.
+        let oldest = if self.chain.is_some() && self.point.is_some() { 1 } else { self.saved.first_revision };
+        (last >= oldest).then_some((first.max(oldest), last))
+    }
+}
+
 /// The contents of a backup or a snapshot file. The fields are those of [`Reading`].
 struct SourceContents {
     extract: Extract,
@@ -54,10 +75,35 @@ struct SourceContents {
     may_lack_writes: bool,
 }
 
-impl Source<'_> {
+impl<'a> Source<'a> {
+    /// Returns the flags that name this source, each after a space.
+    pub(super) fn flags(&self) -> String {
+        match *self {
+            Source::Cluster => String::new(),
+            Source::Snapshot { path, skip_hash_check } => {
+                let skip = if skip_hash_check { " --skip-hash-check" } else { "" };
+                format!(" --from {}{skip}", shell_path(path))
+            }
+            Source::Backup { url, identities, chain } => {
+                let chain = chain.map_or(String::new(), |chain| format!(" --chain {chain}"));
+                format!(" --from {}{}{chain}", shell_word(url.as_bytes()), identities.flags())
+            }
+        }
+    }
+
+    /// Returns this source, limited to `chain` if it is a backup.
+    pub(super) fn with_chain(self, chain: Option<u32>) -> Source<'a> {
+        match self {
+            Source::Backup { url, identities, .. } => Source::Backup { url, identities, chain },
+            source => source,
+        }
+    }
+
+    /// Reads the keys at `point`, or their deletions if there is none. Only the point of a backup may be a time.
     pub(super) fn read(
         &self,
         client: &Client,
+        point: Option<RestorePoint>,
         selection: &Selection,
         options: Options,
     ) -> Result<Reading, UndoError> {
@@ -65,22 +111,24 @@ impl Source<'_> {
         let header = client::block_on(async {
             Cluster::connect(client, selection).await.map(|cluster| cluster.header)
         })?;
-        let is_selected = selection.matcher();
-        let contents = match *self {
-            Source::Cluster { point } => {
+        let filter = KeyFilter { is_selected: &selection.matcher(), is_terminating };
+        let revision = if let Some(RestorePoint::Revision(revision)) = point { Some(revision) } else { None };
+        let contents = match (*self, point) {
+            (Source::Cluster, _) => {
                 return client::block_on(async {
-                    read_cluster(Cluster::connect(client, selection).await?, point).await
+                    read_cluster(Cluster::connect(client, selection).await?, revision).await
                 });
             }
-            Source::Snapshot { path, skip_hash_check, point } => {
-                read_snapshot(path, skip_hash_check, point, &is_selected)?
+            (Source::Snapshot { path, skip_hash_check }, _) => {
+                read_snapshot(path, skip_hash_check, revision, filter)?
             }
-            Source::Backup { ref target, chain, point: Some(point) } => {
-                client::block_on(read_backup_at(target, chain, point, &is_selected))?
+            (Source::Backup { url, identities, chain }, Some(point)) => {
+                client::block_on(read_backup_at(&identities.open(url)?, chain, point, filter))?
             }
-            Source::Backup { ref target, chain, point: None } => {
+            (Source::Backup { url, identities, chain }, None) => {
+                let target = identities.open(url)?;
                 let extract =
-                    client::block_on(Extract::of_chain(target, chain, &is_selected, &mut show_progress()))?;
+                    client::block_on(Extract::of_chain(&target, chain, filter, &mut show_progress()))?;
                 SourceContents { extract, point: None, may_lack_writes: false }
             }
         };
@@ -103,6 +151,9 @@ async fn read_cluster(mut cluster: Cluster<'_>, point: Option<i64>) -> Result<Re
         saved,
         live,
         cluster_id: cluster.header.cluster_id,
+        endpoint: cluster.connection.endpoint().clone(),
+        cluster_revision: cluster.header.revision,
+        chain: None,
         point,
         last_revision: cluster.header.revision,
         is_copy: false,
@@ -115,12 +166,12 @@ fn read_snapshot(
     path: &Path,
     skip_hash_check: bool,
     point: Option<i64>,
-    is_selected: IsSelected<'_>,
+    filter: KeyFilter<'_>,
 ) -> Result<SourceContents, UndoError> {
     let cannot_open = |error| UndoError::Open(path.to_owned(), error);
     let file = File::open(path).map_err(cannot_open)?;
     let len = file.metadata().map_err(cannot_open)?.len();
-    let extract = Extract::of_snapshot(&file, len, skip_hash_check, point, is_selected, &mut show_progress());
+    let extract = Extract::of_snapshot(&file, len, skip_hash_check, point, filter, &mut show_progress());
     let extract = extract.map_err(|error| match error {
         ExtractError::Snapshot(error) => UndoError::Snapshot(path.to_owned(), error),
         ExtractError::Values(error) => error.into(),
@@ -136,7 +187,7 @@ async fn read_backup_at(
     target: &Target,
     chain: Option<u32>,
     point: RestorePoint,
-    is_selected: IsSelected<'_>,
+    filter: KeyFilter<'_>,
 ) -> Result<SourceContents, UndoError> {
     let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
     let rebuilt = ::backup::rebuild(target, point, chain, &file, &mut show_progress()).await;
@@ -149,7 +200,7 @@ async fn read_backup_at(
     if rebuilt.is_outdated {
         return Err(UndoError::Outdated { chain: rebuilt.chain, revision: rebuilt.revision });
     }
-    let extract = Extract::of_rebuilt(target, &rebuilt, &file, is_selected, &mut show_progress()).await?;
+    let extract = Extract::of_rebuilt(target, &rebuilt, &file, filter, &mut show_progress()).await?;
     Ok(SourceContents { extract, point: Some(rebuilt.revision), may_lack_writes: rebuilt.may_lack_writes })
 }
 
@@ -166,13 +217,13 @@ async fn compare(mut cluster: Cluster<'_>, contents: SourceContents) -> Result<R
     let SourceContents { extract, point, may_lack_writes } = contents;
     let has_later_history =
         is_of_cluster(&extract, &cluster.header) && extract.last_revision < cluster.header.revision;
-    let Extract { mut saved, last_revision, .. } = extract;
+    let Extract { mut saved, last_revision, chain, .. } = extract;
     saved.set_point(point.unwrap_or(last_revision));
     let mut gap = None;
     if has_later_history {
         // The values of the source can be written without this history, so its failure stops nothing.
         let first_read =
-            add_later_changes(&mut cluster, &mut saved, last_revision + 1).await.unwrap_or_else(|error| {
+            add_later_history(&mut cluster, &mut saved, last_revision).await.unwrap_or_else(|error| {
                 note(format_args!("warning: The later history of the cluster cannot be read: {error}"));
                 cluster.header.revision + 1
             });
@@ -182,6 +233,9 @@ async fn compare(mut cluster: Cluster<'_>, contents: SourceContents) -> Result<R
         saved,
         live: cluster.live_keys(0).await?,
         cluster_id: cluster.header.cluster_id,
+        endpoint: cluster.connection.endpoint().clone(),
+        cluster_revision: cluster.header.revision,
+        chain,
         point,
         last_revision,
         is_copy: true,
@@ -190,14 +244,14 @@ async fn compare(mut cluster: Cluster<'_>, contents: SourceContents) -> Result<R
     })
 }
 
-/// Adds the changes from revision `wanted` on that have not been compacted, and returns the revision at which they begin.
-async fn add_later_changes(
+/// Adds what is left of the history after revision `known`, and returns the revision at which that begins.
+async fn add_later_history(
     cluster: &mut Cluster<'_>,
     saved: &mut SavedKeys,
-    wanted: i64,
+    known: i64,
 ) -> Result<i64, UndoError> {
-    let first = cluster.first_revision_from(wanted).await?;
-    cluster.add_changes(saved, first).await?;
+    let first = cluster.first_revision_from(known + 1).await?;
+    cluster.add_history(saved, known, first).await?;
     Ok(first)
 }
 

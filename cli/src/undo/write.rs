@@ -28,6 +28,8 @@ pub(crate) enum StopCause {
     Signal,
     #[error("cannot handle signals: {0}")]
     Handler(std::io::Error),
+    #[error("the cluster rejects the keys, because the NOSPACE alarm is active")]
+    Alarm,
     #[error("{0}")]
     Request(Box<RequestError>),
     #[error(transparent)]
@@ -96,6 +98,11 @@ pub(super) async fn write<'a>(
             }
             Ok(_) => "has changed meanwhile",
             Err(cause) if exceeds_a_limit(&cause) => "needs a higher --max-request-bytes on the server",
+            Err(cause)
+                if cause.error.server_message().is_some_and(|text| text.contains("space exceeded")) =>
+            {
+                return Err(StopCause::Alarm);
+            }
             Err(cause) => return Err(StopCause::Request(cause.into())),
         };
         if let Some(step) = batches.rejected() {

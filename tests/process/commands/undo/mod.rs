@@ -1,5 +1,9 @@
 //! Checks the commands that find and undo a mistake: `history`, `undo` and `backup restore --into-cluster`.
 
+mod advice;
+mod kubernetes;
+mod random;
+
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
@@ -66,6 +70,22 @@ impl<'a> Setup<'a> {
             self.backup_flags(),
             self.shell.revision()?
         ))
+    }
+
+    /// Saves a snapshot file, and returns the flag that reads it.
+    fn save_snapshot(&self, name: &str) -> Result<String> {
+        let file = self.target.path().join(name);
+        self.shell.etcdctl(&format!("snapshot save {}", file.display()))?;
+        Ok(format!("--from {}", file.display()))
+    }
+
+    /// Runs the only command of `kontiki undo` that `outcome` advises on a line of its own.
+    #[track_caller]
+    fn follow(&self, outcome: &Outcome) -> Result<Outcome> {
+        let commands =
+            Vec::from_iter(outcome.stderr.lines().filter_map(|line| line.strip_prefix("  kontiki ")));
+        assert_eq!(commands.len(), 1, "{outcome:?}");
+        self.shell.kontiki(&format!("{} --yes", commands[0]))
     }
 
     fn backup_flags(&self) -> String {
@@ -146,8 +166,8 @@ fn chosen_deletions_are_undone_from_the_history_and_newer_writes_stay(
 test_against_each_server!(nothing_is_written_if_a_compaction_removes_the_history);
 
 fn nothing_is_written_if_a_compaction_removes_the_history(tools: &Tools, binary: &Binary) -> Result<()> {
-    /// The end of a request for a watch from revision 1, in fragments.
-    const WATCH_REQUEST: &[u8] = b"\x18\x01\x40\x01";
+    /// The end of a request for a watch on the keys up to `l`, from revision 1.
+    const WATCH_REQUEST: &[u8] = b"\x12\x01l\x18\x01";
     let setup @ Setup { shell, server, .. } = &Setup::start(tools, binary, &[])?;
     setup.run(&["put ka 1", "put kb 1", "del k --prefix"])?;
     let address = server.client();
@@ -174,14 +194,15 @@ fn snapshot_brings_back_what_the_cluster_lacks_and_says_what_it_cannot_know(
     shell.etcdctl(&format!("snapshot save {}", file.display()))?;
     let undo = format!("undo --prefix k --yes --from {}", file.display());
     setup.run(&["put klate 1", "del k --prefix", "put kb 2"])?;
-    shell.kontiki(&undo)?.exits_partially_with("only later):\n  klate\n");
-    assert_eq!(setup.contents("k")?, "ka 1 kb 2");
     shell.kontiki(&undo)?.fails_with("--deleted-at");
+    let later = format!("{undo} --deleted-at 6-");
+    shell.kontiki(&later)?.exits_partially_with("written later):\n  klate\n");
+    assert_eq!(setup.contents("k")?, "ka 1 kb 2");
 
     setup.run(&["del ka"])?;
     shell.etcdctl("compaction 10 --physical")?;
-    shell.kontiki(&undo)?.exits_partially_with("the revisions 6 to 9");
-    shell.kontiki(&format!("{undo} --deleted-at 5"))?.succeeds();
+    shell.kontiki(&later)?.exits_partially_with("the revisions 6 to 9");
+    shell.kontiki(&format!("{undo} --deleted-at 5"))?.exits_partially_with("the revisions 6 to 9");
     assert_eq!(setup.contents("k")?, "ka 1 kb 2 kold 1");
 
     let other = Setup::start(tools, binary, &["--initial-cluster-token=other"])?;
@@ -206,11 +227,12 @@ fn backup_has_the_last_values_and_a_point_names_what_it_lacks() -> Result<()> {
     let flags = format!("{} --prefix k --yes", setup.backup_flags());
     shell
         .kontiki(&format!("backup restore {flags} --into-cluster --to-revision 4 --dry-run"))?
-        .exits_partially_with("only later):\n  klast\n  klate\n")
+        .exits_partially_with("written later):\n  klast\n  klate\n")
         .mentions("before the last deletion):\n  ka\n")
         .mentions("is overwritten):\n  kb\n")
         .mentions("overwrites or deletes 1 newer value");
-    shell.kontiki(&format!("undo {flags}"))?.succeeds().mentions("Changed 3 keys");
+    shell.kontiki(&format!("undo {flags}"))?.fails_with("--deleted-at").mentions("  klast");
+    shell.kontiki(&format!("undo {flags} --deleted-at 7"))?.succeeds().mentions("Changed 3 keys");
     assert_eq!(setup.contents("k")?, "ka 2 kb 2 kc 1 klate 1");
     Ok(())
 }
