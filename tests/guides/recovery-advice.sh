@@ -107,6 +107,7 @@ printed_command_exports_the_member_that_was_set_aside() {
   # The first restore finds only a member, so the later numbers of the members and of their WALs differ.
   summarize
   rm wal/*
+  mkdir data/member/before-restore.part
   plan
   restore
   restore_nightly --overwrite
@@ -175,7 +176,22 @@ forgotten_wal_directory_is_named_before_the_first_checkpoint() {
   forgotten_wal_directory_is_named_and_harmless --source nightly.db
 }
 
-lost_wal_directory_is_created_as_printed() {
+empty_mount_point_of_the_wal_is_named_and_harmless() {
+  mv wal unmounted
+  mkdir wal
+  summarize
+  says 'WAL of m1 is missing.* volume is mounted'
+  plan
+  never_says damaged
+  fails restore
+  mv -T unmounted wal
+  summarize --overwrite
+  plan --overwrite
+  restore
+  has_all_keys
+}
+
+loss_of_the_wal_directory_is_confirmed_as_printed() {
   rm -r wal
   summarize
   plan
@@ -300,7 +316,8 @@ for case in \
   older_of_two_summaries_stays_a_source \
   forgotten_wal_directory_is_named_and_harmless \
   forgotten_wal_directory_is_named_before_the_first_checkpoint \
-  lost_wal_directory_is_created_as_printed \
+  empty_mount_point_of_the_wal_is_named_and_harmless \
+  loss_of_the_wal_directory_is_confirmed_as_printed \
   unmounted_volume_costs_neither_the_wal_nor_the_export \
   inaccessible_member_does_not_pass_for_lost \
   unexpected_snapshot_is_renamed_before_it_is_replaced \

@@ -42,11 +42,10 @@ pub(crate) enum RecoverError {
     #[error("a restore into {0} was interrupted while it moved the old data. Run that restore again")]
     InterruptedMove(PathBuf),
     #[error(
-        "the WAL is missing, because {wal} does not exist, so nothing was changed. The settings may be wrong. Check \
+        "the WAL is missing, because {wal} is absent or empty, so nothing was changed. The settings may be wrong. Check \
          that they have the member's --wal-dir, and that this volume is mounted. Only if the WAL is lost, run this \
-         command, and then repeat the restore:\n  mkdir -p {path} && chown --reference={owner} {path}",
-        path = shell_path(.wal),
-        owner = shell_path(.member)
+         command, and then repeat the restore:\n  mkdir {unfinished}",
+        unfinished = shell_path(&member.join(UNFINISHED))
     )]
     WalMissing { wal: PathBuf, member: PathBuf },
     #[error(

@@ -31,7 +31,7 @@ pub(super) struct Summary {
     /// The member as the settings of the host describe it.
     pub member: Member,
     pub data: Data,
-    /// The member's WAL directory, if it does not exist.
+    /// The member's WAL directory, if it is absent or empty.
     #[serde(default)]
     pub missing_wal: Option<String>,
     #[serde(default)]

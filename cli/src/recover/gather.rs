@@ -22,7 +22,7 @@ pub(super) struct Findings {
     pub summarized: Vec<Member>,
     pub sources: Vec<Source>,
     pub unreadable: Vec<Unreadable>,
-    /// The names of the members whose WAL directory does not exist, each with that directory.
+    /// The names of the members whose WAL directory is absent or empty, each with that directory.
     pub missing_wals: Vec<(String, String)>,
     /// The name of each member that has a summary, with the data that earlier recoveries have set aside on its host.
     pub set_aside: Vec<(String, Vec<EarlierData>)>,

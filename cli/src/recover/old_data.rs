@@ -12,7 +12,7 @@ use storage::disk::FileName;
 use tempfile::TempDir;
 
 use super::error::{RecoverError, finding};
-use super::set_aside::{IDENTITY, default_wal};
+use super::set_aside::{IDENTITY, default_wal, entries};
 use crate::utl::member::{DirArgs, StoppedMember};
 
 pub(super) enum OldData {
@@ -53,13 +53,14 @@ pub(super) fn open(config: &Config) -> Result<OldData, RecoverError> {
     }
 }
 
-/// Returns the WAL directory of `config` if it does not exist, although there is a member. The files do not show whether
-/// the WAL is lost, or whether the settings lack `--wal-dir`.
+/// Returns the WAL directory of `config` if it does not exist or is empty, although there is a member. The files do not
+/// show whether the WAL is lost, whether its volume is not mounted, or whether the settings lack `--wal-dir`.
 pub(super) fn missing_wal(config: &Config) -> Option<PathBuf> {
     let member = member_dir(&config.data_dir);
     let has_member = member.join(IDENTITY).exists() || member.join(FileName::Index.path()).exists();
     let wal = config.wal_dir.clone().unwrap_or_else(|| default_wal(&config.data_dir));
-    (has_member && matches!(wal.try_exists(), Ok(false))).then_some(wal)
+    let is_empty = entries(&wal).is_ok_and(|names| names.iter().all(|name| name == "lost+found"));
+    (has_member && is_empty).then_some(wal)
 }
 
 /// Returns whether `error` is about the settings or the permissions, and not about the data.

@@ -53,10 +53,10 @@ fn state(contents: &Contents) -> &'static str {
     }
 }
 
-/// Returns the advice for the member `name`, whose WAL directory `wal` does not exist.
+/// Returns the advice for the member `name`, whose WAL directory `wal` is absent or empty.
 pub(super) fn missing_wal(name: &str, wal: &str) -> String {
     format!(
-        "The WAL of {name} is missing, because {wal} does not exist. The member may be intact, and its settings may \
+        "The WAL of {name} is missing, because {wal} is absent or empty. The member may be intact, and its settings may \
          be wrong. Check that they have its --wal-dir and that this volume is mounted, and then summarize {name} \
          again with --overwrite."
     )
@@ -204,7 +204,11 @@ pub(super) fn losses(
     }
     for other in findings.sources.iter().filter(|other| other.name != chosen.name) {
         if !choice.founding.contains(other) {
-            if other.is_member() {
+            // Data of this founding that a restore has set aside has been accounted for above.
+            let mut earlier =
+                findings.set_aside.iter().filter(|(name, _)| *name == other.name).flat_map(|(_, all)| all);
+            let has_set_it_aside = founding.is_some() && earlier.any(|data| data.founding == founding);
+            if other.is_member() && !has_set_it_aside {
                 unknown(&other.name, "no longer has this founding's data, and may have had later writes");
             }
         } else if other.contents.may_have_other_writes {
