@@ -107,6 +107,7 @@ impl Extract {
     ///
     /// It begins at the oldest snapshot, because later ones lack the deletions that were compacted before they were
     /// taken. If an object cannot be read, the history begins again at the first snapshot after it, with a warning.
+    /// `point` is as for [`Extract::of_snapshot`].
     ///
     /// # Errors
     ///
@@ -114,6 +115,7 @@ impl Extract {
     pub async fn of_chain(
         target: &Target,
         only: Option<u32>,
+        point: Option<i64>,
         filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<Extract, Error> {
@@ -128,7 +130,7 @@ impl Extract {
             if result.as_ref().is_ok_and(|extract: &Extract| extract.last_revision >= name.revision) {
                 continue;
             }
-            match Extract::of_saved_snapshot(target, name, filter, progress).await {
+            match Extract::of_saved_snapshot(target, name, point, filter, progress).await {
                 Ok(mut extract) => {
                     extract.add_changes(target, chain, filter, progress).await?;
                     warnings.append(&mut extract.warnings);
@@ -148,13 +150,14 @@ impl Extract {
     async fn of_saved_snapshot(
         target: &Target,
         name: &SnapshotName,
+        point: Option<i64>,
         filter: KeyFilter<'_>,
         progress: ReportProgress<'_>,
     ) -> Result<Extract, Error> {
         let spool =
             target.download(name, |done| progress("Downloading the snapshot", done, name.size_bytes)).await?;
         let extract = spool.open(|database| {
-            let extract = Extract::of_database(database, None, filter, progress)?;
+            let extract = Extract::of_database(database, point, filter, progress)?;
             check_revision(name, extract.last_revision)?;
             Ok(extract)
         });

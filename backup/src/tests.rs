@@ -195,7 +195,7 @@ fn open<T>(file: &[u8], work: impl FnOnce(&Database<'_>) -> T) -> T {
 /// Returns the revisions of the deletions that an extract of the whole chain has, its last revision and its warnings.
 fn extract_deletions(backup: &Backup) -> (Vec<i64>, i64, usize) {
     let filter = KeyFilter { is_selected: &|_| true, is_terminating: |_| false };
-    let extract = block_on(Extract::of_chain(&backup.target, None, filter, &mut |_, _, _| {})).unwrap();
+    let extract = block_on(Extract::of_chain(&backup.target, None, None, filter, &mut |_, _, _| {})).unwrap();
     (extract.saved.deletions.into_keys().collect(), extract.last_revision, extract.warnings.len())
 }
 

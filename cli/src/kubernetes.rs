@@ -44,7 +44,7 @@ const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
 
 impl Container {
     /// Returns the containers to which the object at `key` belongs, with its Namespace first. A container belongs to
-    /// itself. A resource with a group need not have a definition, because it may be built in.
+    /// itself.
     pub(crate) fn all_of(root: &str, key: &[u8]) -> Vec<Container> {
         let Some(prefix) = resource_prefix(root, key) else { return Vec::new() };
         let [resource, rest] = [&prefix[root.len()..], &key[prefix.len()..]].map(String::from_utf8_lossy);
@@ -59,8 +59,10 @@ impl Container {
             }
             resource => {
                 let namespace = rest.split_once('/').map(|(name, _)| Container::Namespace(name.to_owned()));
-                let custom =
-                    resource.trim_end_matches('/').split_once('/').filter(|(group, _)| group.contains('.'));
+                let custom = resource
+                    .trim_end_matches('/')
+                    .split_once('/')
+                    .filter(|(group, _)| group.contains('.') && *group != "apiregistration.k8s.io");
                 namespace
                     .into_iter()
                     .chain(custom.map(|(group, resource)| definition(group, resource)))

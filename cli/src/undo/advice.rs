@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::plan::{Action, Options, Step, Wanted};
+use super::plan::{Action, ExistingKeys, Options, Step, Wanted};
 use super::selection::Selection;
 use super::source::{Reading, Source};
 use crate::output::{counted, shell_word};
@@ -125,7 +125,7 @@ impl<'a> Advice<'a> {
 /// Returns what the operator must know before the writes of `steps`, because another run cannot simply correct it.
 pub(super) fn warnings(steps: &[Step], wanted: &Wanted, reading: &Reading) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let Some(gap) = reading.gap.filter(|_| wanted.reports_later_writes()) {
+    if let Some(gap) = reading.gap {
         warnings.push(format!("{} If you have a newer source, use that first.", describe_gap(gap)));
     }
     let older = steps.iter().filter(|step| step.action == Action::CreateOlder).count() as u64;
@@ -139,9 +139,13 @@ pub(super) fn warnings(steps: &[Step], wanted: &Wanted, reading: &Reading) -> Ve
     let overwritten = steps.iter().filter(|step| step.action.overwrites()).count() as u64;
     if overwritten > 0 {
         let values = counted(overwritten, "newer value");
+        let hint = if wanted.existing == ExistingKeys::Keep {
+            ""
+        } else {
+            " With --only-missing, existing keys stay."
+        };
         warnings.push(format!(
-            "This overwrites or deletes {values}, which the history keeps until the next compaction. With \
-             --only-missing, existing keys stay as they are."
+            "This overwrites or deletes {values}, which the history keeps until the next compaction.{hint}"
         ));
     }
     warnings
@@ -161,12 +165,18 @@ fn describe_gap((first, last): (i64, i64)) -> String {
 pub(super) fn make_room(reading: &Reading) -> String {
     let file = format!("history-{}.db", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ"));
     let endpoint = shell_word(reading.endpoint.to_string().as_bytes());
-    let source = if reading.is_copy { String::new() } else { format!(" with --from {file}") };
+    let source = match (reading.is_copy, reading.point) {
+        (false, _) => format!(" with --from {file}"),
+        (true, None) => {
+            format!(" with --from {file}, which has the newer values, and then with your first source")
+        }
+        (true, Some(_)) => String::new(),
+    };
     format!(
         "Deleted keys take space until a compaction, but a compaction also destroys the history from which they come \
          back. These commands save the history first, and then free the space. They need your TLS settings and the \
-         user root:\n  export ETCDCTL_ENDPOINTS={endpoint}\n  etcdctl snapshot save {file} && \
-         etcdctl compaction --physical {revision}\n  etcdctl defrag --cluster && etcdctl alarm disarm\n\
+         user root:\n  (export ETCDCTL_ENDPOINTS={endpoint}\n  etcdctl snapshot save {file} && \
+         etcdctl compaction --physical {revision}\n  etcdctl defrag --cluster && etcdctl alarm disarm)\n\
          Then repeat this command{source}. You can also raise --quota-backend-bytes on every member, or select fewer \
          keys.",
         revision = reading.cluster_revision

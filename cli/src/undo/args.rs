@@ -83,7 +83,7 @@ pub(crate) struct UndoArgs {
 impl UndoArgs {
     fn source(&self) -> Result<Source<'_>, UndoError> {
         match self.from.as_deref() {
-            Some(url) if !Path::new(url).is_file() => {
+            Some(url) if url.contains("://") || Path::new(url).is_dir() => {
                 Ok(Source::Backup { url, identities: &self.identities, chain: self.chain })
             }
             _ if self.to_time.is_some() => Err(UndoError::NoTimes),

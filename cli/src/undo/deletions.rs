@@ -68,8 +68,9 @@ pub(crate) enum ChoiceError {
     #[error("none of the selected keys was deleted at those revisions. Choose a revision from the list")]
     NoDeletion,
     #[error(
-        "nothing was written, because the source has no deleted key to bring back. Check the spelling of the keys, or \
-         choose another source with or without --from. To get overwritten values back, give --to-revision"
+        "nothing was written, because the source has no deleted key to bring back. If the deletion has been compacted, \
+         give a backup or a snapshot file with --from. Otherwise check the spelling of the keys, or try the cluster's \
+         own history. To get overwritten values back, give --to-revision"
     )]
     NothingDeleted,
 }
@@ -92,11 +93,13 @@ pub(super) struct Deletions<'a> {
     rows: Vec<Row<'a>>,
     /// The number of deletions that have no row. Most of them are leases that have ended.
     unlisted: u64,
+    /// The last revision whose deletion of a key without a lease has been reversed.
+    last_reversed: i64,
 }
 
 impl<'a> Deletions<'a> {
     pub(super) fn new(reading: &'a Reading) -> Deletions<'a> {
-        let mut deletions = Deletions { reading, rows: Vec::new(), unlisted: 0 };
+        let mut deletions = Deletions { reading, rows: Vec::new(), unlisted: 0, last_reversed: 0 };
         for (&revision, deletion) in &reading.saved.deletions {
             let has_lease = |version: &Option<SavedKey>| version.is_some_and(|version| version.lease != 0);
             let keys: Vec<_> = deletion.keys.iter().map(|(key, version)| (key, has_lease(version))).collect();
@@ -119,6 +122,9 @@ impl<'a> Deletions<'a> {
     fn add(&mut self, revision: i64, time: Option<Time>, keys: &[(&'a Bytes, bool)]) {
         let live = &self.reading.live;
         let mut missing = keys.iter().filter(|(key, has_lease)| !has_lease && !live.contains_key(*key));
+        if keys.iter().any(|(key, has_lease)| !has_lease && live.contains_key(*key)) {
+            self.last_reversed = revision;
+        }
         match missing.next() {
             Some(&(first_missing, _)) => {
                 self.rows.push(Row {
@@ -144,6 +150,11 @@ impl<'a> Deletions<'a> {
             }
             _ => None,
         }
+    }
+
+    /// Returns whether keys that were deleted after the last row exist again, so that the mistake may have been undone.
+    pub(super) fn may_be_undone(&self) -> bool {
+        self.rows.last().is_some_and(|row| row.revision < self.last_reversed)
     }
 
     /// Returns the row of the deletions after the end of the source.

@@ -38,7 +38,7 @@ use self::cluster_history::Cluster;
 use self::deletions::{Choice, Deletions};
 pub(crate) use self::error::UndoError;
 use self::namespace::{NamespaceDeletion, NamespaceError};
-use self::plan::{Action, Options, Step, Wanted};
+use self::plan::{Action, ExistingKeys, Options, Step, Wanted};
 use self::quotas::Quotas;
 use self::report::print;
 use self::selection::Selection;
@@ -112,7 +112,9 @@ impl Request<'_> {
     fn choose_deletions(&self, reading: &Reading) -> Result<Option<Wanted>, UndoError> {
         let deletions = Deletions::new(reading);
         print(deletions.describe(self.options.dry_run))?;
-        if let Some(choice) = self.deleted_at.or(deletions.only_choice()) {
+        // The command that has brought a namespace back must not undo a routine deletion if it is repeated.
+        let is_repeated = !self.selection.namespaces().is_empty() && deletions.may_be_undone();
+        if let Some(choice) = self.deleted_at.or(deletions.only_choice().filter(|_| !is_repeated)) {
             return Ok(Some(deletions.wanted(choice)?));
         }
         if self.options.dry_run {
@@ -280,12 +282,17 @@ impl Request<'_> {
         omissions.extend(objects.omissions);
         omissions.extend(advice.omissions(&steps, wanted, reading));
         let steps = plan::writes(steps);
-        if reading.may_lack_writes && steps.iter().any(|step| step.action.overwrites()) {
+        if reading.may_lack_writes
+            && wanted.existing != ExistingKeys::Keep
+            && steps.iter().any(|step| step.action.overwrites())
+        {
             return Err(UndoError::UncertainTime);
         }
         if steps.is_empty() {
             report::check(omissions)?;
-            print("There is nothing to change. To get earlier values back, choose an earlier point.")?;
+            print(
+                "There is nothing to change, because the keys exist. To set their values back, choose a point.",
+            )?;
             return Ok(None);
         }
         let quotas = if self.options.ignore_quota {

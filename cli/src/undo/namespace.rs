@@ -42,6 +42,11 @@ pub(crate) enum NamespaceError {
     )]
     TooLate(String),
     #[error(
+        "nothing was written, because the namespace {0} was alive again after the deletion that the source has. Run \
+         the command without --from, or with a newer source. To go back to an earlier state, give --to-revision"
+    )]
+    AliveLater(String),
+    #[error(
         "nothing was written, because the namespace {0} was deleted several times. Give one of the points above with \
          --to-revision"
     )]
@@ -104,6 +109,10 @@ pub(super) fn deletions(
                 && version.is_some_and(|version| version.state == KeyState::Active),
         });
     }
+    let was_alive_later = reading.saved.last_versions.get(&key).is_some_and(|last| match last.state {
+        KeyState::Terminating { last_active: Some((first, _)) } => first > reading.last_revision,
+        _ => last.revision > reading.last_revision && !reading.saved.keys.contains_key(&key),
+    });
     match live.map(|value| Metadata::of(value).unwrap_or_default()) {
         Some(Metadata { uid, is_terminating: false, .. }) => {
             // After an undo, the history may still have the deletion of the live Namespace itself.
@@ -113,6 +122,9 @@ pub(super) fn deletions(
                 Some(deletion) => Err(deletion.other_uid()),
                 None => Ok(Vec::new()),
             }
+        }
+        _ if was_alive_later && deletions.last().is_some_and(|deletion| !deletion.is_after_source) => {
+            Err(NamespaceError::AliveLater(name.to_owned()))
         }
         _ => Ok(deletions),
     }
@@ -171,9 +183,9 @@ impl NamespaceDeletion {
         if !self.is_after_source {
             // What is written after the point is part of the deletion.
             wanted.lacks_writes_after = None;
-        } else if wanted.existing == ExistingKeys::SetBack {
+        } else {
             // The operator has not named this point, and the objects that have survived may be far newer.
-            wanted.existing = ExistingKeys::SetBackTerminating;
+            wanted.existing = ExistingKeys::Keep;
         }
         wanted
     }
@@ -190,6 +202,16 @@ impl NamespaceDeletion {
             omissions.add(format!(
                 "The source ends at revision {point}, before the deletion began, so the objects lack all later changes."
             ));
+            let last = reading.saved.last_versions[&advice.selection.namespace_key(&self.name)];
+            let exact = match last.state {
+                KeyState::Terminating { last_active } => last_active.map(|(_, last)| last),
+                KeyState::Active => last.deleted_at.map(|revision| revision - 1),
+            };
+            if let Some(exact) = exact.filter(|exact| reading.gap.is_none_or(|(_, last)| last < *exact)) {
+                let flags = format_args!("{} --to-revision {exact}", advice.selection.flags());
+                let sentence = "The cluster's history has the last state until its next compaction. To get that, run this";
+                omissions.add_commands(sentence, [advice.command_without_source(flags)]);
+            }
             return Ok(omissions);
         }
         let Some((earliest, keys)) = deleted_shortly_before(reading, point)? else { return Ok(omissions) };

@@ -197,10 +197,12 @@ impl Check<'_> {
             }
         }
         if !missing.is_empty() {
+            let point = self.reading.point.map_or(String::new(), |point| format!(" --to-revision {point}"));
+            let command = self.advice.command(format_args!("--exact-key KEY{point}"));
             self.remarks.omissions.add(format!(
                 "These PersistentVolumes of the claims are missing or terminating:{missing}\nWith the reclaim policy \
-                 Delete, their data is deleted too, and no backup of etcd has it. If the storage still exists, give the \
-                 key to `kontiki undo --exact-key`, and set the policy to Retain before you start the controller manager."
+                 Delete, their data is deleted too, and no backup of etcd has it. If the storage still exists, run \
+                 `{command}`, and set the policy to Retain before you start the controller manager."
             ));
         }
         Ok(())
@@ -241,12 +243,12 @@ impl Check<'_> {
         }
         for (container, state) in containers {
             let key = printable(&container.key(self.root));
-            match (container, state) {
-                (Container::Namespace(_), ContainerState::Absent) => warnings.push(format!(
-                    "The cluster lacks {key}. `kontiki undo {}` brings it back with all its objects.",
-                    self.flags(container)
+            match state {
+                ContainerState::Absent => warnings.push(format!(
+                    "The cluster lacks {key}, to which some of the objects belong. To bring it back, run `{}`.",
+                    self.advice.command(format_args!("{}", self.flags(container)))
                 )),
-                (_, ContainerState::Unknown) => warnings.push(format!(
+                ContainerState::Unknown => warnings.push(format!(
                     "The command cannot check whether {key} is terminating, because it is encrypted or the user may \
                      not read it."
                 )),

@@ -61,9 +61,8 @@ pub(super) struct Wanted {
 /// The treatment of the selected keys that the cluster has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExistingKeys {
+    /// The keys stay. With a point, an object that Kubernetes is deleting counts as missing.
     Keep,
-    /// The wanted versions replace those that Kubernetes is deleting.
-    SetBackTerminating,
     /// The wanted versions replace newer ones.
     SetBack,
     /// The wanted versions replace newer ones, and all other keys are deleted.
@@ -89,7 +88,7 @@ impl Wanted {
     }
 
     /// Returns whether it counts as missing if a wanted key had a later value.
-    pub(super) fn reports_later_writes(&self) -> bool {
+    fn reports_later_writes(&self) -> bool {
         self.point.is_none() || self.lacks_writes_after.is_some()
     }
 
@@ -106,7 +105,7 @@ impl Wanted {
             }
             (None, Some(live)) => match self.existing {
                 ExistingKeys::Keep => None,
-                ExistingKeys::SetBack | ExistingKeys::SetBackTerminating => Some(Action::KeepNew),
+                ExistingKeys::SetBack => Some(Action::KeepNew),
                 ExistingKeys::SetBackOrDelete if live.lease != 0 => Some(Action::SkipLeased),
                 ExistingKeys::SetBackOrDelete => Some(Action::Delete),
             },
@@ -114,11 +113,10 @@ impl Wanted {
     }
 
     fn action_for_existing(&self, saved: &SavedKey, live: &LiveKey) -> Action {
-        if saved.digest == live.digest && saved.lease == live.lease {
+        let stays = !(live.is_terminating && self.point.is_some());
+        if stays && saved.digest == live.digest && saved.lease == live.lease {
             Action::KeepEqual
-        } else if self.existing == ExistingKeys::Keep
-            || (self.existing == ExistingKeys::SetBackTerminating && !live.is_terminating)
-        {
+        } else if stays && self.existing == ExistingKeys::Keep {
             Action::KeepChanged
         } else if saved.lease != 0 || live.lease != 0 {
             Action::SkipLeased

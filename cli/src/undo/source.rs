@@ -128,7 +128,7 @@ impl<'a> Source<'a> {
             (Source::Backup { url, identities, chain }, None) => {
                 let target = identities.open(url)?;
                 let extract =
-                    client::block_on(Extract::of_chain(&target, chain, filter, &mut show_progress()))?;
+                    client::block_on(Extract::of_chain(&target, chain, None, filter, &mut show_progress()))?;
                 SourceContents { extract, point: None, may_lack_writes: false }
             }
         };
@@ -191,10 +191,19 @@ async fn read_backup_at(
 ) -> Result<SourceContents, UndoError> {
     let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
     let rebuilt = ::backup::rebuild(target, point, chain, &file, &mut show_progress()).await;
-    let rebuilt = rebuilt.map_err(|error| match error {
-        Error::Output(error) => Error::TemporaryFile(error),
-        error => error,
-    })?;
+    let rebuilt = match rebuilt {
+        // No whole store can be rebuilt from before the oldest snapshot, but the history within it has the keys.
+        Err(Error::RevisionNotCovered(revision)) => {
+            let extract =
+                Extract::of_chain(target, chain, Some(revision), filter, &mut show_progress()).await?;
+            if !(extract.saved.first_revision..=extract.last_revision).contains(&revision) {
+                return Err(Error::RevisionNotCovered(revision).into());
+            }
+            return Ok(SourceContents { extract, point: Some(revision), may_lack_writes: false });
+        }
+        Err(Error::Output(error)) => return Err(Error::TemporaryFile(error).into()),
+        rebuilt => rebuilt?,
+    };
     print(describe_choice(&rebuilt))?;
     warn_of_all(&rebuilt.warnings);
     if rebuilt.is_outdated {
@@ -215,8 +224,10 @@ fn is_of_cluster(extract: &Extract, header: &ResponseHeader) -> bool {
 /// Adds what the cluster knows to the contents of a backup or a snapshot file.
 async fn compare(mut cluster: Cluster<'_>, contents: SourceContents) -> Result<Reading, UndoError> {
     let SourceContents { extract, point, may_lack_writes } = contents;
+    // A restore gives a cluster another ID, and skips many revisions. They are no gap, but its later values count.
+    let is_same_cluster = is_of_cluster(&extract, &cluster.header);
     let has_later_history =
-        is_of_cluster(&extract, &cluster.header) && extract.last_revision < cluster.header.revision;
+        (is_same_cluster || point.is_none()) && extract.last_revision < cluster.header.revision;
     let Extract { mut saved, last_revision, chain, .. } = extract;
     saved.set_point(point.unwrap_or(last_revision));
     let mut gap = None;
@@ -227,7 +238,8 @@ async fn compare(mut cluster: Cluster<'_>, contents: SourceContents) -> Result<R
                 note(format_args!("warning: The later history of the cluster cannot be read: {error}"));
                 cluster.header.revision + 1
             });
-        gap = Some((last_revision + 1, first_read - 1)).filter(|(first, last)| first <= last);
+        gap = Some((last_revision + 1, first_read - 1))
+            .filter(|(first, last)| is_same_cluster && first <= last);
     }
     Ok(Reading {
         saved,

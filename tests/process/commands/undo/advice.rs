@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::server::{Binary, Server};
 
 use super::Setup;
 use crate::commands::{Outcome, Tools, without_fsync};
@@ -21,10 +21,16 @@ fn make_room(setup: &Setup<'_>, outcome: &Outcome) -> Result<String> {
     shell.args(["-c", script]).current_dir(setup.target.path());
     shell.env_clear().env("PATH", tools).env("ETCDCTL_COMMAND_TIMEOUT", "60s");
     Outcome::new(script, shell.output()?).succeeds();
-    Ok(match rest.strip_prefix(" with --from ").and_then(|rest| rest.split_once(". ")) {
-        Some((file, _)) => format!("--from {}", setup.target.path().join(file).display()),
+    Ok(match rest.strip_prefix(" with --from ").and_then(|rest| rest.split_once(".db")) {
+        Some((file, _)) => format!("--from {}.db", setup.target.path().join(file).display()),
         None => String::new(),
     })
+}
+
+fn raise_alarm(server: &Server) -> Result<()> {
+    let action = pb::alarm_request::AlarmAction::Activate.into();
+    let alarm = pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
+    Ok(expect_ok(Client::open(server.client())?.alarm(&alarm)).map(drop)?)
 }
 
 fn count(setup: &Setup<'_>, prefix: &str) -> Result<i64> {
@@ -53,17 +59,45 @@ fn advice_under_an_alarm_never_replaces_the_history_that_it_has_saved() -> Resul
     let setup @ Setup { shell, server, .. } =
         &Setup::start(&tools, &without_fsync(subject::kontiki()?), &[])?;
     setup.run(&["put ka 1", "put kb 1", "del k --prefix"])?;
-    let action = pb::alarm_request::AlarmAction::Activate.into();
-    let alarm = pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
-    let raise_alarm = || expect_ok(Client::open(server.client())?.alarm(&alarm));
-
-    raise_alarm()?;
+    raise_alarm(server)?;
     let from = make_room(setup, &shell.kontiki("undo --prefix k --yes")?.fails_with("NOSPACE"))?;
     let undo = format!("undo --prefix k --yes {from}");
-    raise_alarm()?;
-    assert_eq!(make_room(setup, &shell.kontiki(&format!("{undo} --dry-run"))?.fails_with("NOSPACE"))?, "");
+    raise_alarm(server)?;
+    assert_ne!(make_room(setup, &shell.kontiki(&format!("{undo} --dry-run"))?.fails_with("NOSPACE"))?, from);
     shell.kontiki(&undo)?.succeeds();
     assert_eq!(setup.contents("k")?, "ka 1 kb 1");
+    Ok(())
+}
+
+#[test]
+fn room_for_the_keys_of_an_old_snapshot_costs_no_newer_value() -> Result<()> {
+    let tools = Tools::find()?;
+    let setup @ Setup { shell, server, .. } =
+        &Setup::start(&tools, &without_fsync(subject::kontiki()?), &[])?;
+    setup.run(&["put ka 1", "put kb 1"])?;
+    let old = setup.save_snapshot("nightly.db")?;
+    setup.run(&["put ka 2", "del k --prefix", "put other 1"])?;
+    raise_alarm(server)?;
+    let refusal =
+        shell.kontiki(&format!("undo --prefix k --yes {old}"))?.fails_with("then with your first source");
+    let saved = make_room(setup, &refusal)?;
+    for from in [saved, old] {
+        shell.kontiki(&format!("undo --prefix k --yes {from}"))?;
+        assert_eq!(setup.contents("k")?, "ka 2 kb 1");
+    }
+    Ok(())
+}
+
+#[test]
+fn source_of_another_cluster_gives_no_value_that_this_one_has_replaced() -> Result<()> {
+    let (tools, binary) = (Tools::find()?, without_fsync(subject::kontiki()?));
+    let earlier = Setup::start(&tools, &binary, &["--initial-cluster-token=earlier"])?;
+    earlier.run(&["put ka 1"])?;
+    let undo = format!("undo --prefix k --yes --allow-other-cluster {}", earlier.save_snapshot("old.db")?);
+    let setup = Setup::start(&tools, &binary, &[])?;
+    setup.run(&["put ka 1", "put ka 2", "del ka"])?;
+    setup.follow(&setup.shell.kontiki(&undo)?.exits_partially_with("later):\n  ka\n"))?.succeeds();
+    assert_eq!(setup.contents("k")?, "ka 2");
     Ok(())
 }
 

@@ -214,14 +214,17 @@ fn source_that_ends_before_the_deletion_gives_its_last_state_and_keeps_survivors
     store.put_bytes("configmaps/shop/survivor", b"old")?;
     let from = store.setup.save_snapshot("nightly.db")?;
     store.put_bytes("configmaps/shop/survivor", b"new")?;
+    store.put(DEPLOYMENT, json!({ "generation": "last" }))?;
     store.begin_deletion()?;
-    store
+    let outcome = store
         .setup
         .shell
         .kontiki(&format!("{UNDO} --yes {from}"))?
         .exits_partially_with("lack all later changes");
     assert_eq!(store.active()?[1..], INTACT);
     assert_eq!(store.setup.contents("/registry/configmaps/")?, "/registry/configmaps/shop/survivor new");
+    store.setup.follow(&outcome)?;
+    assert!(store.setup.contents("/registry/deployments/")?.contains("last"));
     Ok(())
 }
 
@@ -278,5 +281,39 @@ fn interrupted_undo_of_a_namespace_can_be_repeated() -> Result<()> {
     tools.with(format!("--endpoints={proxy}")).kontiki(&undo)?.exits_partially_with("has stopped after 128");
     store.setup.shell.kontiki(&undo)?.succeeds().mentions("began at revision");
     assert_eq!(store.active()?[300..], INTACT);
+    Ok(())
+}
+
+#[test]
+fn object_that_was_marked_before_its_namespace_does_not_stay_terminating() -> Result<()> {
+    let tools = Tools::find()?;
+    let mut store = Store::start(&tools)?;
+    store.mark(CLAIM)?;
+    let point = store.mark(NAMESPACE)?;
+    let shell = &store.setup.shell;
+    let too_late = shell.kontiki(&format!("{UNDO} --yes --to-revision {}", point + 1))?;
+    too_late.exits_partially_with(&format!("shop --to-revision {point}\n"));
+    let skipped =
+        shell.kontiki(&format!("{UNDO} --yes --only-missing"))?.exits_partially_with("Changed 1 key");
+    store.setup.follow(&skipped)?.succeeds();
+    assert_eq!(store.active()?, INTACT);
+    Ok(())
+}
+
+#[test]
+fn earlier_deletion_is_not_undone_once_more() -> Result<()> {
+    let tools = Tools::find()?;
+    let mut store = Store::start(&tools)?;
+    store.put("pods/shop/routine", json!({ "ownerReferences": [{}] }))?;
+    store.delete("pods/shop/routine")?;
+    store.delete_namespace()?;
+    let undo = format!("{UNDO} --yes {}", store.setup.save_snapshot("first.db")?);
+    // This backup has the point only in the history of its snapshot.
+    store.setup.back_up(&[])?;
+    store.setup.run(&[&format!("{UNDO} --yes {}", store.setup.backup_flags())])?;
+    store.setup.shell.kontiki(&undo)?.fails_with("--deleted-at");
+    assert_eq!(store.active()?, INTACT);
+    store.mark(NAMESPACE)?;
+    store.setup.shell.kontiki(&undo)?.fails_with("was alive again");
     Ok(())
 }
