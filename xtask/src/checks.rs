@@ -186,6 +186,7 @@ pub(crate) fn release() -> Vec<Check> {
             [script("guides/disaster-recovery.sh", &[]), script("guides/recovery-advice.sh", &[])],
         )
         .after(&[ETCD]),
+        packaged_check("backup-guide", 50, [script("guides/backup-restore.sh", &[])]).after(&[ETCD]),
         packaged_check("production-guide", 50, [script("guides/production.sh", &[])]),
         packaged_check("patroni-guide", 60, [script("guides/patroni.sh", &[])]).after(&[ETCD]),
         debug_check("counts", program("counts", &[])).uses(100).after(&[DEBUG]),
