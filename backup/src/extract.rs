@@ -18,7 +18,7 @@ use crate::spool::snapshot_revision;
 use crate::target::Target;
 use crate::time::Time;
 
-/// What the caller knows about the keys of a source.
+/// The functions with which the caller selects and classifies the keys of a source.
 #[derive(Clone, Copy)]
 pub struct KeyFilter<'a> {
     /// Tells whether a key is to be read.

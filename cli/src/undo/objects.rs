@@ -22,7 +22,7 @@ const STOP_CONTROLLERS: &str = "Stop kube-controller-manager on every control pl
     and start it again afterwards. It may otherwise delete the restored objects again. With kubeadm, move \
     kube-controller-manager.yaml out of /etc/kubernetes/manifests, and back.";
 
-/// What [`check`] has to say.
+/// The omissions and the warnings that [`check`] has found.
 #[derive(Default)]
 pub(super) struct Remarks {
     pub(super) omissions: Omissions,
