@@ -12,7 +12,7 @@
 //! | `kontiki recover` | Chooses the newest data of a cluster that is down, and restores it on every host. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
 //! | `kontiki check-config` | Validates the server's configuration without starting a server. |
-//! | `kontiki migrate` | Checks whether a running etcd member can be switched to Kontiki. |
+//! | `kontiki migrate` | Checks and rehearses the switch of a running etcd member to Kontiki. |
 //! | `kontiki debug` | Collects the state of a cluster for a bug report. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
 //! | `kontiki bench` | Measures the throughput and latency of a running server. |
@@ -63,7 +63,9 @@ mod man;
 mod migrate;
 mod new_file;
 mod output;
+mod owner;
 mod recover;
+mod server_flags;
 mod status;
 mod top;
 mod tune;

@@ -4,14 +4,10 @@
 //! on, no server starts on the directory until the restore is complete, and running the command again completes it.
 
 use std::fs::File;
-use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use engine::snapshot::bbolt::read;
-use rustix::process::{Gid, Uid, geteuid};
-use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use server::config::Config;
 use server::datadir::member_dir;
 
@@ -22,6 +18,7 @@ use super::settings::{SettingsArgs, local_member};
 use super::source::{last_write, recorded_hash};
 use super::{earlier, members, report, set_aside};
 use crate::output::note;
+use crate::owner::become_owner_of;
 use crate::utl::export::{self, ExportToolError};
 use crate::utl::member::StoppedMember;
 use crate::utl::restore::{NewMember, RestoreError};
@@ -142,19 +139,4 @@ fn check_writes(old: &mut StoppedMember, data_dir: &Path, plan: &Plan) -> Result
         }
     }
     Ok(Some(revision))
-}
-
-/// Makes a thread that runs as root continue as the owner of `dir`, or of its nearest parent that exists. Threads that it
-/// starts later do so too.
-///
-/// Every new file thus belongs to the server's user from the start, also if the restore is interrupted.
-fn become_owner_of(dir: &Path) -> io::Result<()> {
-    let owner = dir.ancestors().find_map(|path| path.metadata().ok());
-    let Some(owner) = owner.filter(|owner| geteuid().is_root() && owner.uid() != 0) else { return Ok(()) };
-    let user = Uid::from_raw(owner.uid());
-    let group = Gid::from_raw(owner.gid());
-    set_thread_groups(&[group])?;
-    set_thread_res_gid(group, group, group)?;
-    set_thread_res_uid(user, user, user)?;
-    Ok(())
 }

@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::fmt::Write;
 
 use clap::Args;
-use server::config::{Config, Loaded};
+use server::config::Config;
 use server::datadir::LOCK_WAIT;
-use server::lifecycle::load_config;
 use server::migration::rollback::{self, Conversion, RollbackError, RollbackOutcome, RollbackSettings};
 use server::version::EtcdVersion;
 
 use super::member::progress_printer;
 use crate::output::{counted, note, print_line, size};
+use crate::server_flags::{self, FlagsError};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -35,8 +35,8 @@ pub(crate) struct RollbackArgs {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RollbackToolError {
-    #[error("cannot use the member's flags: {0}")]
-    Flags(String),
+    #[error(transparent)]
+    Flags(#[from] FlagsError),
     #[error("invalid --etcd-version: {0}")]
     Version(UnknownVersion),
     #[error(transparent)]
@@ -86,7 +86,7 @@ impl RollbackArgs {
 /// Rolls the member back, and returns the end of the report. The rest is printed before anything is changed.
 pub(super) fn run(args: RollbackArgs) -> Result<String, RollbackToolError> {
     let RollbackArgs { etcd_version, dry_run, flags } = args.separate()?;
-    let config = read_flags(flags)?;
+    let config = server_flags::read(flags, "utl rollback")?;
     let settings = RollbackSettings {
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
@@ -104,21 +104,6 @@ pub(super) fn run(args: RollbackArgs) -> Result<String, RollbackToolError> {
     };
     let outcome = rollback::roll_back(&settings, &mut on_checked, &mut progress_printer())?;
     Ok(describe_outcome(&outcome, &settings))
-}
-
-fn read_flags(flags: Vec<OsString>) -> Result<Box<Config>, RollbackToolError> {
-    let problem = match load_config([vec!["kontiki".into()], flags].concat()) {
-        Loaded::Serve(config) => return Ok(config),
-        Loaded::Failed(failure, _) => failure.cause().to_string(),
-        // The first line names the flag that was rejected, and the usage follows.
-        Loaded::EarlyExit(exit) if exit.code != 0 => {
-            exit.stderr.lines().next().unwrap_or_default().to_owned()
-        }
-        Loaded::EarlyExit(_) | Loaded::Help => {
-            "they do not start a server; see `kontiki help utl rollback`".into()
-        }
-    };
-    Err(RollbackToolError::Flags(problem))
 }
 
 fn describe_flags(config: &Config, version: Option<EtcdVersion>) -> String {

@@ -184,6 +184,11 @@ impl BucketScan {
         self.bounds.as_ref().map_or(0, |bounds| bounds.live_set.held_bytes())
     }
 
+    /// Leaves out the records before `first`. The scan must not have begun.
+    pub fn skip_to(&mut self, first: Seq) {
+        self.next = first;
+    }
+
     /// Restarts the scan at the first row. The set of old versions is kept, so the index is not scanned
     /// again.
     pub fn rewind(&mut self) {

@@ -58,6 +58,7 @@
 //! | [`markers`] | small files that record the founding, and the progress of an import or a repair |
 //! | [`view`] | read access for frontend threads |
 //! | [`open`], [`force_new_cluster`] | startup and disaster recovery |
+//! | [`passive`] | following a log that etcd owns, before a switch |
 //!
 //! # Errors
 //!
@@ -82,6 +83,7 @@ pub mod markers;
 mod membership;
 pub mod message;
 pub mod open;
+pub mod passive;
 mod peers;
 mod read_index;
 mod retention;

@@ -43,6 +43,7 @@ use crate::process::{bus_error, preinit, reexec};
 pub use crate::runtime::random;
 use crate::telemetry::logging::Logger;
 use error::RunError;
+pub use settings::apply_limits;
 use shutdown::ExitReason;
 pub use uring_trial::{TRIAL_ARGUMENT, run_trial};
 

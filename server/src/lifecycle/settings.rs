@@ -40,7 +40,7 @@ fn request_bytes_max(config: &Config) -> usize {
 }
 
 /// Returns the settings with which an import converts etcd's entries. They do not depend on the member's IDs.
-pub(crate) fn apply_limits(config: &Config) -> ApplyLimits {
+pub fn apply_limits(config: &Config) -> ApplyLimits {
     let identity = Identity { cluster_id: 1, member_id: MemberId(1), initial_members: Vec::new() };
     let settings = replica_config(config, &identity, wal::Config::default());
     ApplyLimits {

@@ -56,6 +56,11 @@ impl Paths {
         self.member.join(GUARD).is_dir() && !self.data_dir.join(OUTER_GUARD).is_file()
     }
 
+    /// Returns whether an import has been completed.
+    pub(super) fn has_been_imported(&self) -> bool {
+        self.has(IDENTITY)
+    }
+
     /// Returns the path of etcd's database, wherever its directory is now.
     pub(super) fn database(&self) -> PathBuf {
         let snap = if self.member.join(GUARD).is_dir() { GUARD } else { ETCD_SNAP };

@@ -64,6 +64,11 @@ pub struct CheckpointJob {
 }
 
 impl CheckpointJob {
+    /// Returns the last entry that the checkpoint includes.
+    pub(crate) fn applied(&self) -> EntryId {
+        self.applied
+    }
+
     /// Writes the checkpoint, blocking on the disk. `pause` is called after each operation and may sleep to
     /// limit the rate.
     ///

@@ -89,7 +89,9 @@ struct Item<'a> {
 type Visitor<'a, E> = &'a mut dyn FnMut(Item<'_>) -> Result<(), E>;
 
 /// The state of a traversal of one tree.
-struct Traversal {
+struct Traversal<'a> {
+    /// The subtrees that have only smaller keys than this one are skipped.
+    first_key: &'a [u8],
     /// The number of pages that may still be visited.
     pages_left: u64,
     /// The IDs of the pages at the start of `buffer`.
@@ -115,7 +117,7 @@ impl<'a> Database<'a> {
         }
         let mut database = Database { read, meta, buckets: BucketRows::new() };
         let mut buckets = BucketRows::new();
-        database.walk(meta.root, &mut |item: Item<'_>| {
+        database.walk(meta.root, &[], &mut |item: Item<'_>| {
             if !item.is_bucket || item.value.len() < BUCKET_LEN {
                 return Err(Error::Corrupt(format!(
                     "root entry {} is not a bucket",
@@ -147,6 +149,20 @@ impl<'a> Database<'a> {
     pub fn for_each_row<E: From<Error>>(
         &self,
         bucket: impl AsRef<[u8]>,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.for_each_row_from(bucket, &[], visit)
+    }
+
+    /// Works like [`Database::for_each_row`], but does not read the rows before `first_key`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Database::for_each_row`].
+    pub fn for_each_row_from<E: From<Error>>(
+        &self,
+        bucket: impl AsRef<[u8]>,
+        first_key: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let Some(value) = self.buckets.get(bucket.as_ref()) else { return Ok(()) };
@@ -158,12 +174,12 @@ impl<'a> Database<'a> {
                 return Err(corrupt().into());
             }
             item.key.clone_into(&mut last_key);
-            visit(item.key, item.value)
+            if item.key < first_key { Ok(()) } else { visit(item.key, item.value) }
         };
         match u64_at(value, 0) {
             // Root page 0 marks an inline bucket, whose single leaf is stored in the bucket's value.
             0 => items(&value[BUCKET_LEN..]).try_for_each(|item| row(item.ok_or_else(corrupt)?)),
-            root => self.walk(root, &mut row),
+            root => self.walk(root, first_key, &mut row),
         }
     }
 
@@ -181,8 +197,9 @@ impl<'a> Database<'a> {
         Ok(rows)
     }
 
-    fn walk<E: From<Error>>(&self, root: u64, visit: Visitor<'_, E>) -> Result<(), E> {
-        let mut traversal = Traversal { pages_left: self.meta.pages, buffered: 0..0, buffer: Vec::new() };
+    fn walk<E: From<Error>>(&self, root: u64, first_key: &[u8], visit: Visitor<'_, E>) -> Result<(), E> {
+        let mut traversal =
+            Traversal { first_key, pages_left: self.meta.pages, buffered: 0..0, buffer: Vec::new() };
         self.descend(root, &[], 0, &mut traversal, visit)
     }
 
@@ -192,10 +209,11 @@ impl<'a> Database<'a> {
         id: u64,
         siblings: &[u64],
         depth: u32,
-        traversal: &mut Traversal,
+        traversal: &mut Traversal<'_>,
         visit: Visitor<'_, E>,
     ) -> Result<(), E> {
         let corrupt = || Error::Corrupt(format!("page {id} is malformed"));
+        let first_key = traversal.first_key;
         let page = self.page(id, siblings, traversal)?.filter(|_| depth < DEPTH_MAX).ok_or_else(corrupt)?;
         let kind = u16_at(page, 8);
         if kind == PageKind::Leaf as u16 {
@@ -206,7 +224,9 @@ impl<'a> Database<'a> {
         }
         let (elements, _) = page[HEADER_LEN..].as_chunks::<ELEMENT_LEN>();
         let elements = elements.get(..usize::from(u16_at(page, 10))).ok_or_else(corrupt)?;
-        let children: Vec<u64> = elements.iter().map(|element| u64_at(element, 8)).collect();
+        let begins_early = |position: &usize| branch_key(page, *position).is_some_and(|key| key <= first_key);
+        let skipped = (1..elements.len()).take_while(begins_early).count();
+        let children: Vec<u64> = elements[skipped..].iter().map(|element| u64_at(element, 8)).collect();
         for (position, &child) in children.iter().enumerate() {
             self.descend(child, &children[position + 1..], depth + 1, traversal, visit)?;
         }
@@ -219,7 +239,7 @@ impl<'a> Database<'a> {
         &self,
         id: u64,
         siblings: &[u64],
-        traversal: &'t mut Traversal,
+        traversal: &'t mut Traversal<'_>,
     ) -> Result<Option<&'t [u8]>, Error> {
         if !(FIRST_PAGE..self.meta.pages).contains(&id) {
             return Ok(None);
@@ -238,7 +258,7 @@ impl<'a> Database<'a> {
         &self,
         ids: Range<u64>,
         siblings: &[u64],
-        traversal: &'t mut Traversal,
+        traversal: &'t mut Traversal<'_>,
     ) -> Result<&'t [u8], Error> {
         let Meta { page_bytes, pages, .. } = self.meta;
         let Traversal { buffered, buffer, .. } = traversal;
@@ -264,6 +284,13 @@ impl<'a> Database<'a> {
 /// Fills `buffer` with the bytes at `offset`. The caller must have checked that they are within the file.
 fn read(read: ReadAt<'_>, buffer: &mut [u8], offset: u64) -> Result<(), Error> {
     read(buffer, offset).map_err(|error| Error::Disk(DiskError::new("read the snapshot", &error)))
+}
+
+/// Returns the lowest key of the child at `position` of a branch, or `None` if it is empty or out of bounds.
+fn branch_key(page: &[u8], position: usize) -> Option<&[u8]> {
+    let element = page.get(HEADER_LEN + position * ELEMENT_LEN..)?;
+    let words = element.first_chunk::<ELEMENT_LEN>()?;
+    element.get(u32_at(words, 0) as usize..)?.get(..u32_at(words, 4) as usize).filter(|key| !key.is_empty())
 }
 
 /// Iterates over the elements of a leaf. Yields `None` for an element that is out of bounds or too large.

@@ -43,10 +43,6 @@ const MANAGERS: [(&str, &str); 4] = [
 /// store grows until the switch, and a refused import prolongs the pause.
 const QUOTA_PERCENT_MAX: u64 = 90;
 
-/// The percentage of the quota at which a store causes a warning. The check may run just after a compaction, and the
-/// history can then double the store.
-const QUOTA_WARNING_PERCENT: u64 = 50;
-
 /// Checks whether the etcd member that runs with `config` can be switched to Kontiki, and passes each result
 /// to `report`. A check is left out if one that it depends on has failed. The warnings that a start would log
 /// are written to `log`.
@@ -228,7 +224,7 @@ fn check_rows(config: &Config, preview: &ImportPreview, report: ReportCheck<'_>)
     let usage = QuotaUsage { store_bytes: summary.store_bytes, quota_bytes: config.quota_backend_bytes };
     report(match usage.percent() {
         QUOTA_PERCENT_MAX.. => CheckResult::failed("Quota", usage),
-        QUOTA_WARNING_PERCENT.. => CheckResult::warning("Quota", usage),
+        _ if usage.deserves_warning() => CheckResult::warning("Quota", usage),
         _ => CheckResult::passed("Quota", format!("the store of {} MiB fits", mebibytes(usage.store_bytes))),
     });
     report(match preview.check_space(summary.size_bytes.max(summary.store_bytes)) {

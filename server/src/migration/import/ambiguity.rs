@@ -12,6 +12,7 @@ use engine::auth::permission::Access;
 use engine::auth::{Auth, AuthRequest, Principal};
 use engine::checkpoint_meta::NORMAL;
 use engine::command::{self, Command};
+use engine::replica::Replica;
 use engine::request::{Alarm, AlarmAction, AlarmKind, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use engine::snapshot::bbolt::read::{Database, Error};
 use engine::snapshot::bbolt::restore::{read_alarms, read_auth};
@@ -46,24 +47,28 @@ pub(super) fn find(
     entries: &[Entry],
     version: &[u64],
 ) -> Result<Option<(u64, Ambiguity)>, Error> {
-    let commands = || {
-        let entries = entries.iter().filter(|entry| entry.kind == NORMAL);
-        entries.filter_map(|entry| Some((entry.index, command::decode(&entry.data).ok()?)))
-    };
     let alarms = read_alarms(database, &mut Vec::new())?;
-    let validates_differently = version < &SAME_VALIDATION_VERSION[..];
-    let mut search = Search {
-        auth: read_auth(database, &mut Vec::new())?,
-        authorizes_differently: version < &SAME_AUTHORIZATION_VERSION[..],
-        validates_differently,
-        are_alarms_uncertain: validates_differently && !alarms.is_empty(),
-        alarms,
-        lease_keys: BTreeMap::new(),
-    };
+    let mut search = Search::new(read_auth(database, &mut Vec::new())?, alarms, version);
     if search.authorizes_differently {
-        search.read_lease_keys(database, commands().map(|(_, command)| command))?;
+        search.read_lease_keys(database, commands(entries).map(|(_, command)| command))?;
     }
-    Ok(commands().find_map(|(index, command)| Some((index, search.visit(&command)?))))
+    Ok(search.find(entries))
+}
+
+/// Works like [`find`] for the `entries` that follow the store of `replica`. It reads no keys, and so takes every
+/// transaction of a user for ambiguous if it names a lease.
+pub(super) fn find_in_store(
+    replica: &Replica,
+    entries: &[Entry],
+    version: &[u64],
+) -> Option<(u64, Ambiguity)> {
+    Search::new(replica.auth().clone(), replica.store().alarms().collect(), version).find(entries)
+}
+
+/// Returns the commands among `entries`, each with its index.
+fn commands(entries: &[Entry]) -> impl Iterator<Item = (u64, Command<'_>)> {
+    let entries = entries.iter().filter(|entry| entry.kind == NORMAL);
+    entries.filter_map(|entry| Some((entry.index, command::decode(&entry.data).ok()?)))
 }
 
 /// The state before the next entry.
@@ -81,6 +86,22 @@ struct Search {
 }
 
 impl Search {
+    fn new(auth: Auth, alarms: Vec<(MemberId, AlarmKind)>, version: &[u64]) -> Search {
+        let validates_differently = version < &SAME_VALIDATION_VERSION[..];
+        Search {
+            auth,
+            authorizes_differently: version < &SAME_AUTHORIZATION_VERSION[..],
+            validates_differently,
+            are_alarms_uncertain: validates_differently && !alarms.is_empty(),
+            alarms,
+            lease_keys: BTreeMap::new(),
+        }
+    }
+
+    fn find(mut self, entries: &[Entry]) -> Option<(u64, Ambiguity)> {
+        commands(entries).find_map(|(index, command)| Some((index, self.visit(&command)?)))
+    }
+
     /// Finds the leases that the transactions of users among `commands` name, and reads their keys from `database`.
     fn read_lease_keys<'a>(
         &mut self,
@@ -195,9 +216,16 @@ impl Search {
                 Op::Range(range) => permits(Access::Read, range.keys),
                 Op::DeleteRange(delete) => permits_write(delete.keys, delete.prev_kv),
                 Op::Put(put) => {
-                    let mut attached = self.lease_keys.get(&put.lease).into_iter().flatten();
-                    permits_write(KeyRange::new(put.key, &[]), put.prev_kv)
-                        && attached.all(|key| permits(Access::Write, KeyRange::new(key, &[])))
+                    let permits_attached = match self.lease_keys.get(&put.lease) {
+                        Some(keys) => keys.iter().all(|key| permits(Access::Write, KeyRange::new(key, &[]))),
+                        // The keys of a user's lease have not been read.
+                        None => {
+                            put.lease == LeaseId::NONE
+                                || !matches!(user, Principal::User(..))
+                                || self.auth.is_root(user)
+                        }
+                    };
+                    permits_write(KeyRange::new(put.key, &[]), put.prev_kv) && permits_attached
                 }
                 Op::Txn(nested) => self.is_certainly_permitted(user, nested),
                 Op::Unset => true,

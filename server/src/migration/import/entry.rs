@@ -5,6 +5,8 @@
 //! the replica then applies the entry by the same rules as etcd. Only a request that cannot change any state
 //! becomes an empty entry. An unknown request is an error, because skipping it could lose a write.
 
+use std::path::Path;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -22,6 +24,7 @@ use service::rpc::kv::hot;
 use service::rpc::{lease, maintenance};
 use storage::wal::Entry;
 
+use super::error::ImportError;
 use super::fields::{bytes, bytes_list, integer};
 use super::wal::EtcdEntry;
 
@@ -121,6 +124,17 @@ impl Effect {
         };
         Entry { term: source.id.term, index: source.id.index, kind, data }
     }
+}
+
+/// Converts `entry`, which is in the WAL in the directory `wal`.
+pub(super) fn convert(entry: &EtcdEntry, wal: &Path, limits: ApplyLimits) -> Result<Entry, ImportError> {
+    Ok(effect_of(entry, wal, limits)?.into_entry(entry, limits))
+}
+
+/// Decodes `entry`, which is in the WAL in the directory `wal`.
+pub(super) fn effect_of(entry: &EtcdEntry, wal: &Path, limits: ApplyLimits) -> Result<Effect, ImportError> {
+    Effect::of(entry, limits)
+        .map_err(|error| ImportError::Entry(wal.to_owned(), entry.id.index, error.to_string()))
 }
 
 /// Decodes a `ConfChange`.

@@ -10,27 +10,26 @@
 //! After a crash before step 3, the next start deletes Kontiki's files and begins again, because etcd may
 //! have run in between. After a later crash it completes steps 3 and 4.
 //!
-//! [`ImportPreview`] makes the checks of step 1 while etcd is still running.
+//! [`ImportPreview`] makes the checks of step 1 while etcd is still running. A [`Rehearsal`] also builds the store then,
+//! which steps 1 and 2 only have to bring up to date and move.
 
 mod ambiguity;
 mod entry;
 mod error;
 mod fields;
 mod pinned;
+mod prepare;
 mod preview;
 mod quota;
 mod source;
 mod wal;
 
 use std::cell::Cell;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::checkpoint_meta::IndexedConfState;
-use engine::membership::attributes::ClusterAttributes;
-use engine::membership::record::Row;
 use engine::replica::markers;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
@@ -44,15 +43,19 @@ use storage::wal::{self as kontiki_wal, HardState};
 pub use self::entry::ApplyLimits;
 pub(super) use self::entry::{MEMBERSHIP_CHANGE, REQUEST};
 pub use self::error::ImportError;
+use self::prepare::{CaughtUp, PreparedDir};
+pub use self::prepare::{
+    PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, Unfit, remove_preparation,
+};
 pub use self::preview::{DatabaseSummary, ImportPreview};
 pub use self::quota::QuotaUsage;
-use self::source::{DatabaseFile, EtcdMember, EtcdState};
+use self::source::{DatabaseFile, EtcdMember, EtcdState, ImportedLog};
 pub(super) use self::wal::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::handover::{KeptFiles, Paths};
 use crate::datadir::{
-    DataDir, DataDirError, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK,
-    Identity, WAL, clear_unfinished, create_file, etcd_segments, free_bytes_in, inspect, is_changing_servers,
-    list, lock_dir, make_dir, remove_file, rename, stamp, sync_dir,
+    DataDir, DataDirError, ETCD_SNAP, ETCD_WAL, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK,
+    Identity, WAL, clear_unfinished, create_file, free_bytes_in, inspect, is_changing_servers, list,
+    lock_dir, make_dir, remove_file, rename, stamp, sync_dir,
 };
 use crate::runtime::random;
 use crate::telemetry::logging::Logger;
@@ -123,21 +126,63 @@ pub fn import(
     Ok(())
 }
 
-/// Reads and checks etcd's WAL and the metadata in its database.
-fn read_source(paths: &Paths, limits: ApplyLimits, state: EtcdState) -> Result<EtcdMember, ImportError> {
-    let default_wal = paths.member.join(ETCD_WAL);
-    if default_wal.canonicalize().ok() != paths.etcd_wal.canonicalize().ok()
-        && !etcd_segments(&default_wal)?.is_empty()
-        && !etcd_segments(&paths.etcd_wal)?.is_empty()
-    {
-        return Err(ImportError::TwoWals(paths.etcd_wal.clone(), default_wal));
+/// Performs steps 1 and 2, with a prepared store if there is one that fits.
+fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> Result<(), ImportError> {
+    let warn = |reason: &dyn std::error::Error| {
+        log.warn("cannot use the prepared store; importing in full", &[("reason", &reason.to_string())]);
+    };
+    let prepared = PreparedDir::claim(&paths.member).inspect_err(|error| warn(error)).unwrap_or(None);
+    if let Some(dir) = &prepared {
+        match prepare::catch_up(dir, paths, limits) {
+            Ok(store) => {
+                // Another import would need as much of the quota.
+                check_quota(store.store_bytes, limits)?;
+                match adopt(paths, dir, &store, wait, log) {
+                    Ok(()) => return Ok(prepared.map_or(Ok(()), PreparedDir::discard)?),
+                    Err(error) => warn(&error),
+                }
+            }
+            Err(error) => warn(&error),
+        }
     }
-    EtcdMember::read(&paths.member.join(GUARD), &paths.etcd_wal, limits, state)
+    convert_in_full(paths, prepared, limits, wait, log)
 }
 
-/// Performs steps 1 and 2. If writing fails or the store is too large, the new files are removed again.
-fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> Result<(), ImportError> {
-    let source = read_source(paths, limits, EtcdState::Stopped)?;
+/// Performs step 2 by moving the prepared `store` out of `dir`. If that fails, the new files are removed again.
+fn adopt(
+    paths: &Paths,
+    dir: &PreparedDir,
+    store: &CaughtUp,
+    wait: Duration,
+    log: &Logger,
+) -> Result<(), ImportError> {
+    store.warnings.iter().for_each(|warning| log.warn(warning, &[]));
+    let _wal_lock = clear_for_import(paths, wait)?;
+    check_import_space(paths, store.log.entries.iter().map(|entry| entry.data.len() as u64).sum(), 0)?;
+    write_own_files(paths, &store.log, |_| Ok(dir.move_store(&paths.member)?))?;
+    log.info(
+        "imported the prepared store",
+        &[
+            ("cluster-id", &format!("{:x}", store.log.identity.cluster)),
+            ("local-member-id", &format!("{:x}", store.log.identity.member)),
+            ("applied-index", &store.applied.index),
+            ("commit-index", &store.log.hard_state.commit),
+            ("compared-versions", &store.compared_versions),
+        ],
+    );
+    Ok(())
+}
+
+/// Performs steps 1 and 2 from etcd's files alone. If writing fails or the store is too large, the new files are removed
+/// again. `prepared` is a preparation that does not fit.
+fn convert_in_full(
+    paths: &Paths,
+    prepared: Option<PreparedDir>,
+    limits: ApplyLimits,
+    wait: Duration,
+    log: &Logger,
+) -> Result<(), ImportError> {
+    let source = EtcdMember::read(paths, limits, EtcdState::Stopped)?;
     log.info(
         "read etcd's WAL",
         &[
@@ -149,9 +194,6 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
             ("unapplied-entries", &source.entries.len()),
         ],
     );
-    if source.is_torn {
-        log.warn("etcd's WAL ends with an incomplete write, which is left out", &[]);
-    }
     source.warnings.iter().for_each(|warning| log.warn(warning, &[]));
     let progress = Progress::new(log);
     let read_at = |buffer: &mut [u8], offset: u64| {
@@ -161,13 +203,10 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
     let damaged = |error| source.database.error(error);
     let database = Database::open(&read_at, source.database.len, true).map_err(damaged)?;
 
-    let _wal_lock = lock_dir(&paths.etcd_wal, wait)?;
-    inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
-    if paths.has(IDENTITY_ROLLBACK) {
-        KeptFiles::resume(paths)?.take_own_files()?;
-    }
-    remove_own_files(paths, Evidence::UnfinishedCopy)?;
-    check_import_space(paths, &source, database.size_bytes())?;
+    let _wal_lock = clear_for_import(paths, wait)?;
+    // A preparation stays for as long as the import may still ask for etcd to be started again. Its space is needed now.
+    prepared.map_or(Ok(()), PreparedDir::discard)?;
+    check_import_space(paths, source.entry_bytes(), database.size_bytes())?;
 
     progress.begin("checking etcd's database", database.size_bytes());
     let plan = RestorePlan::new(&database, 0).map_err(damaged)?;
@@ -175,14 +214,27 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
         log.warn(warning, &[]);
     }
     progress.begin("converting etcd's database", database.size_bytes());
-    let check_quota = |store_bytes| {
-        let usage = QuotaUsage { store_bytes, quota_bytes: limits.quota_bytes };
-        if usage.percent() < QUOTA_PERCENT_MAX { Ok(()) } else { Err(ImportError::Quota(usage)) }
-    };
-    write_own_files(paths, &source, &plan).and_then(check_quota).inspect_err(|_| {
-        // The first error is the one to report. The next start removes whatever is left.
-        let _ = remove_own_files(paths, Evidence::UnfinishedCopy);
+    write_own_files(paths, &source.log(), |disk| {
+        let rows = source.membership_rows(&plan)?;
+        let store_bytes = restore::build_store(&plan, &rows, source.applied, &source.members(), disk)?;
+        check_quota(store_bytes + source.entry_bytes(), limits)
     })
+}
+
+fn check_quota(store_bytes: u64, limits: ApplyLimits) -> Result<(), ImportError> {
+    let usage = QuotaUsage { store_bytes, quota_bytes: limits.quota_bytes };
+    if usage.percent() < QUOTA_PERCENT_MAX { Ok(()) } else { Err(ImportError::Quota(usage)) }
+}
+
+/// Takes the files of an interrupted import or rollback out of the way. Returns the lock of etcd's WAL directory.
+fn clear_for_import(paths: &Paths, wait: Duration) -> Result<File, ImportError> {
+    let wal_lock = lock_dir(&paths.etcd_wal, wait)?;
+    inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
+    if paths.has(IDENTITY_ROLLBACK) {
+        KeptFiles::resume(paths)?.take_own_files()?;
+    }
+    remove_own_files(paths, Evidence::UnfinishedCopy)?;
+    Ok(wal_lock)
 }
 
 /// Logs how much of the database each pass has read.
@@ -225,10 +277,10 @@ impl Progress<'_> {
 /// space is known to be free.
 fn check_import_space(
     paths: &Paths,
-    source: &EtcdMember,
+    entry_bytes: u64,
     database_bytes: u64,
 ) -> Result<(u64, bool), ImportError> {
-    let wal_bytes = 2 * source.entry_bytes() + WAL_OVERHEAD_BYTES;
+    let wal_bytes = 2 * entry_bytes + WAL_OVERHEAD_BYTES;
     let is_data_known = check_space(&paths.member, database_bytes + wal_bytes)?;
     let is_wal_known = check_space(&paths.etcd_wal, wal_bytes)?;
     Ok((database_bytes + wal_bytes, is_data_known && is_wal_known))
@@ -244,40 +296,41 @@ fn check_space(dir: &Path, needed_bytes: u64) -> Result<bool, ImportError> {
     }
 }
 
-/// Performs step 2. Returns the size in bytes that the store will have when the entries are applied.
-fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -> Result<u64, ImportError> {
+/// Performs step 2, in which `put_store` provides the index and the history. If it fails, the new files are removed again.
+fn write_own_files(
+    paths: &Paths,
+    log: &ImportedLog,
+    put_store: impl FnOnce(&mut dyn Disk) -> Result<(), ImportError>,
+) -> Result<(), ImportError> {
     let Paths { member, wal, .. } = paths;
-    // Like a member that has joined a cluster, an imported one finds the membership in its index and its log.
-    let (cluster_id, member_id) = (source.identity.cluster, source.identity.member);
-    create_file(
-        member,
-        IDENTITY_IMPORT,
-        &Identity { cluster_id, member_id, initial_members: Vec::new() }.encode(),
-    )?;
-    make_dir(wal)?;
-    make_dir(&member.join(HISTORY))?;
-    stamp::renew(member, wal)?;
-    let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(member, wal)?)?;
-    let members = IndexedConfState { conf_state: source.conf_state.clone(), index: source.applied.index };
-    let founding = source.founding(plan)?;
-    let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };
-    let rows = [&[Row::Cluster(attributes)], source.member_rows.as_slice()].concat();
-    let store_bytes = restore::build_store(plan, &rows, source.applied, &members, &mut disk)?;
-    write_wal(source, &members, &mut disk)?;
-    markers::mark_imported(&mut disk)?;
-    Ok(store_bytes + source.entry_bytes())
+    let write = || {
+        // Like a member that has joined a cluster, an imported one finds the membership in its index and its log.
+        let identity = Identity {
+            cluster_id: log.identity.cluster,
+            member_id: log.identity.member,
+            initial_members: Vec::new(),
+        };
+        create_file(member, IDENTITY_IMPORT, &identity.encode())?;
+        make_dir(wal)?;
+        make_dir(&member.join(HISTORY))?;
+        stamp::renew(member, wal)?;
+        let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(member, wal)?)?;
+        put_store(&mut disk)?;
+        write_wal(log, &mut disk)?;
+        Ok(markers::mark_imported(&mut disk)?)
+    };
+    write().inspect_err(|_| {
+        // The first error is the one to report. The next start removes whatever is left.
+        let _ = remove_own_files(paths, Evidence::UnfinishedCopy);
+    })
 }
 
-/// Creates Kontiki's WAL with the hard state and the entries of `source`.
-fn write_wal(
-    source: &EtcdMember,
-    members: &IndexedConfState,
-    disk: &mut dyn Disk,
-) -> Result<(), ImportError> {
-    let mut log = kontiki_wal::recover(disk, source.identity, source.applied, Voters::Single)
+/// Creates Kontiki's WAL with the contents of `source`.
+fn write_wal(source: &ImportedLog, disk: &mut dyn Disk) -> Result<(), ImportError> {
+    let mut log = kontiki_wal::recover(disk, source.identity, source.boundary, Voters::Single)
         .map_err(restore::Error::Wal)?;
-    log.hard_state = HardState { commit: source.applied.index, ..source.hard_state };
-    log.conf_state = Some(members.encode());
+    log.hard_state = HardState { commit: source.boundary.index, ..source.hard_state };
+    log.conf_state = Some(source.members.encode());
     let nonce = u64::from_le_bytes(random());
     let writer = kontiki_wal::open(disk, &log, kontiki_wal::Config::default(), nonce);
     let mut writer = writer.map_err(restore::Error::Wal)?;

@@ -15,10 +15,10 @@ use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{RestorePlan, measure_store};
 use engine::types::{Member, MemberId};
 
+use super::check_import_space;
 use super::entry::ApplyLimits;
 use super::error::ImportError;
 use super::source::{DatabaseFile, EtcdMember, EtcdState};
-use super::{check_import_space, read_source};
 use crate::datadir::inspect;
 use crate::migration::handover::Paths;
 
@@ -64,8 +64,7 @@ impl ImportPreview {
         limits: ApplyLimits,
     ) -> Result<ImportPreview, ImportError> {
         let paths = Paths::new(data_dir, wal_dir);
-        let source =
-            confirm(&paths.member, ATTEMPT_PAUSE, || read_source(&paths, limits, EtcdState::Running))?;
+        let source = confirm(&paths.member, || EtcdMember::read(&paths, limits, EtcdState::Running))?;
         inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
         Ok(ImportPreview { paths, source })
     }
@@ -110,17 +109,12 @@ impl ImportPreview {
     /// Returns the error with which an import would fail, or [`ImportError::Changing`] if that is unknown.
     pub fn check_database(&self) -> Result<DatabaseSummary, ImportError> {
         let path = &self.source.database.path;
-        let open = || DatabaseFile::open(path.clone(), EtcdState::Running);
-        confirm(path, ATTEMPT_PAUSE, || {
-            let file = open()?;
-            summarize(&self.source, &file).or_else(|error| {
-                // Only a compaction frees pages that are not pinned.
-                let is_consistent = file.is_newest()
-                    || finished_compaction(&file)?.is_some_and(|before| {
-                        open().and_then(|now| finished_compaction(&now)).is_ok_and(|now| now == Some(before))
-                    });
-                Err(if is_consistent { error } else { ImportError::Changing(path.clone()) })
-            })
+        confirm(path, || {
+            let file = DatabaseFile::open(path.clone(), EtcdState::Running)?;
+            let summary = summarize(&self.source, &file);
+            summary.map_err(
+                |error| if file.is_unchanged() { error } else { ImportError::Changing(path.clone()) },
+            )
         })
     }
 
@@ -132,7 +126,7 @@ impl ImportPreview {
     ///
     /// Returns [`ImportError::NoSpace`] if there is too little, and another error if it cannot be determined.
     pub fn check_space(&self, database_bytes: u64) -> Result<(u64, bool), ImportError> {
-        check_import_space(&self.paths, &self.source, database_bytes)
+        check_import_space(&self.paths, self.source.entry_bytes(), database_bytes)
     }
 }
 
@@ -151,20 +145,16 @@ fn summarize(source: &EtcdMember, file: &DatabaseFile) -> Result<DatabaseSummary
     })
 }
 
-/// Returns the encoded revision of the last compaction, which is empty if there has been none. Returns `None`
-/// while a compaction is in progress.
-fn finished_compaction(file: &DatabaseFile) -> Result<Option<Vec<u8>>, ImportError> {
-    let read_at = |buffer: &mut [u8], offset: u64| file.read_at(buffer, offset);
-    let meta = Database::open(&read_at, file.len, true).and_then(|database| database.rows("meta"));
-    let mut meta = meta.map_err(|error| file.error(error))?;
-    let [scheduled, finished] = ["scheduledCompactRev", "finishedCompactRev"]
-        .map(|name| meta.remove(name.as_bytes()).unwrap_or_default());
-    Ok((scheduled <= finished).then_some(finished))
-}
-
 /// Repeats `read` until it succeeds or has failed [`CONFIRMATIONS`] times in a row with the same message. The
 /// message of a torn read of the WAL has the offset of the newest write, and so does not repeat.
-fn confirm<T>(
+pub(super) fn confirm<T>(
+    path: &Path,
+    read: impl FnMut() -> Result<T, ImportError>,
+) -> Result<T, ImportError> {
+    confirm_with_pause(path, ATTEMPT_PAUSE, read)
+}
+
+fn confirm_with_pause<T>(
     path: &Path,
     pause: Duration,
     mut read: impl FnMut() -> Result<T, ImportError>,
@@ -194,7 +184,7 @@ mod tests {
     /// stands for a read that is known to be inconsistent.
     fn confirm_reads(offsets: impl IntoIterator<Item = usize>) -> Result<(), ImportError> {
         let mut offsets = offsets.into_iter();
-        confirm(Path::new("wal"), Duration::ZERO, || match offsets.next() {
+        confirm_with_pause(Path::new("wal"), Duration::ZERO, || match offsets.next() {
             None => Ok(()),
             Some(0) => Err(ImportError::Changing("wal".into())),
             Some(offset) => Err(ImportError::Damaged("wal".into(), format!("offset {offset}"))),

@@ -1,29 +1,34 @@
 //! Reads and checks the files of an etcd member, and decides what to import. Nothing here writes.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use engine::checkpoint_meta::IndexedConfState;
 use engine::membership::MemberChange;
-use engine::membership::attributes::Founding;
+use engine::membership::attributes::{ClusterAttributes, Founding};
 use engine::membership::record::Row;
 use engine::snapshot::bbolt::read::{self, Database};
 use engine::snapshot::bbolt::restore::{RestorePlan, import_founding};
 use engine::types::Member;
 use raft::{ConfState, MemberId};
-use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::fs::{FlockOperation, SeekFrom, fcntl_lock, seek};
 use rustix::io::Errno;
 use serde::Deserialize;
 use serde_json::Value;
 use storage::wal::{Entry, EntryId, HardState, Identity};
 
 use super::ambiguity::{self, Ambiguity};
-use super::entry::{ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, membership_change, v2_request};
+use super::entry::{
+    ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, effect_of, membership_change, v2_request,
+};
 use super::error::ImportError;
 use super::fields::{bytes, integer};
 use super::pinned::PinnedPages;
-use super::wal::{EtcdEntry, EtcdLog, NUMBER_MAX, SnapshotRecord};
-use crate::datadir::{DataDirError, ETCD_DATABASE, etcd_segments, list};
+use super::wal::{EtcdEntry, EtcdLog, NUMBER_MAX, ResumePoint, SnapshotRecord, WalPosition, segment_number};
+use crate::datadir::{DataDirError, ETCD_DATABASE, ETCD_WAL, GUARD, etcd_segments, list};
+use crate::migration::handover::Paths;
 
 /// The newest storage version of etcd whose files are understood.
 const STORAGE_VERSION_MAX: [u64; 2] = [3, 7];
@@ -71,6 +76,73 @@ impl DatabaseFile {
         self.pinned.is_newest(&self.file)
     }
 
+    /// Returns whether all pages of the transaction that was opened are still intact. Only a compaction frees pages that
+    /// are not pinned.
+    pub(super) fn is_unchanged(&self) -> bool {
+        let is_last = |before| {
+            let now = DatabaseFile::open(self.path.clone(), EtcdState::Running);
+            now.and_then(|now| now.finished_compaction()).is_ok_and(|now| now == Some(before))
+        };
+        self.is_newest() || self.finished_compaction().is_ok_and(|before| before.is_some_and(is_last))
+    }
+
+    /// Returns the encoded revision of the last compaction, which is empty if there has been none. Returns `None`
+    /// while a compaction is in progress.
+    pub(super) fn finished_compaction(&self) -> Result<Option<Vec<u8>>, ImportError> {
+        let read_at = |buffer: &mut [u8], offset: u64| self.read_at(buffer, offset);
+        let meta = Database::open(&read_at, self.len, true).and_then(|database| database.rows("meta"));
+        let mut meta = meta.map_err(|error| self.error(error))?;
+        let [scheduled, finished] = ["scheduledCompactRev", "finishedCompactRev"]
+            .map(|name| meta.remove(name.as_bytes()).unwrap_or_default());
+        Ok((scheduled <= finished).then_some(finished))
+    }
+
+    /// Converts and checks the part of `log` that continues this database, whose state is `stored`. `wal` is the directory of
+    /// the log.
+    pub(super) fn continuation(
+        &self,
+        stored: &StoredState,
+        log: &EtcdLog,
+        wal: &Path,
+        limits: ApplyLimits,
+        state: EtcdState,
+    ) -> Result<Continuation, ImportError> {
+        let applied = stored.applied;
+        let tail =
+            tail(log, applied).map_err(|error| ImportError::Damaged(wal.to_owned(), error.to_string()))?;
+        let mut is_downgrading = stored.is_downgrading;
+        let mut entries = Vec::with_capacity(tail.len());
+        for entry in tail {
+            let effect = effect_of(entry, wal, limits)?;
+            if let Effect::Downgrade(is_enabled) = effect {
+                is_downgrading = is_enabled;
+            }
+            entries.push(effect.into_entry(entry, limits));
+        }
+        if is_downgrading {
+            return Err(ImportError::Downgrade(self.path.clone()));
+        }
+        let mut warnings = Vec::new();
+        match self.find_ambiguity(&entries, &stored.version())? {
+            Some((index, reason)) if state == EtcdState::Stopped => {
+                return Err(ImportError::Entry(wal.to_owned(), index, reason.to_string()));
+            }
+            // A running etcd is about to store the outcome, but its clients may repeat the request.
+            Some((index, reason)) => warnings.push(format!(
+                "entry {index} of etcd's WAL may have had another outcome in etcd: {reason}. etcd leaves no such \
+                 entry if it is stopped with SIGTERM"
+            )),
+            None => {}
+        }
+        if log.is_torn && state == EtcdState::Stopped {
+            warnings.push("etcd's WAL ends with an incomplete write, which is left out".into());
+        }
+        let term = log.hard_state.term.max(entries.last().map_or(applied.term, |last| last.term));
+        let vote = log.hard_state.vote.filter(|_| term == log.hard_state.term);
+        let hard_state = HardState { term, vote, commit: log.hard_state.commit.max(applied.index) };
+        Ok(Continuation { hard_state, entries, warnings })
+    }
+
     /// Converts an error of the bbolt reader, whose own messages refer to a snapshot file.
     pub(super) fn error(&self, error: read::Error) -> ImportError {
         let problem = match error {
@@ -97,7 +169,7 @@ impl DatabaseFile {
             .map_err(|error| self.error(error))
     }
 
-    fn read_state(&self) -> Result<StoredState, ImportError> {
+    pub(super) fn read_state(&self) -> Result<StoredState, ImportError> {
         let read_at = |buffer: &mut [u8], offset: u64| self.read_at(buffer, offset);
         let state =
             Database::open(&read_at, self.len, true).and_then(|database| StoredState::read(&database));
@@ -117,15 +189,15 @@ fn minor_version(version: &str) -> Vec<u64> {
 }
 
 /// The rows of a database that describe its place in the cluster.
-struct StoredState {
-    applied: EntryId,
+pub(super) struct StoredState {
+    pub applied: EntryId,
     storage_version: String,
     /// The lowest version of etcd among the members, or an empty string if it has not been recorded.
     cluster_version: String,
-    conf_state: Option<ConfState>,
-    members: Vec<Member>,
-    removed: Vec<MemberId>,
-    is_downgrading: bool,
+    pub conf_state: Option<ConfState>,
+    pub members: Vec<Member>,
+    pub removed: Vec<MemberId>,
+    pub is_downgrading: bool,
 }
 
 #[derive(Deserialize)]
@@ -179,6 +251,11 @@ impl StoredState {
         })
     }
 
+    /// Returns the first two numbers of the cluster version, or none if it has not been recorded.
+    pub(super) fn version(&self) -> Vec<u64> {
+        minor_version(&self.cluster_version)
+    }
+
     /// Returns whether a member of the cluster may still serve the v2 API.
     ///
     /// The cluster version comes first. etcd 3.5 maintains it, but ignores the storage version, which can
@@ -192,6 +269,25 @@ impl StoredState {
     fn has_listed(&self, id: MemberId) -> bool {
         self.removed.contains(&id) || self.members.iter().any(|member| member.id == id)
     }
+}
+
+/// The part of etcd's log that its database lacks.
+pub(super) struct Continuation {
+    pub hard_state: HardState,
+    /// The converted entries.
+    pub entries: Vec<Entry>,
+    pub warnings: Vec<String>,
+}
+
+/// The contents of the WAL that an import writes.
+pub(super) struct ImportedLog {
+    pub identity: Identity,
+    /// The entry before the first one. It is not after the store's checkpoint.
+    pub boundary: EntryId,
+    /// Raft's configuration, as of the checkpoint or a later entry.
+    pub members: IndexedConfState,
+    pub hard_state: HardState,
+    pub entries: Vec<Entry>,
 }
 
 /// The state of an etcd member, in Kontiki's terms.
@@ -209,24 +305,31 @@ pub(super) struct EtcdMember {
     pub hard_state: HardState,
     /// The converted entries after `applied`.
     pub entries: Vec<Entry>,
-    /// Whether etcd's WAL ends with an incomplete write, which is left out.
-    pub is_torn: bool,
+    /// The point from which a store that is built from `database` can follow the WAL, unless that lacks `applied`.
+    pub resume: Option<ResumePoint>,
     /// A message for each part of etcd's data that is corrected or left out.
     pub warnings: Vec<String>,
 }
 
 impl EtcdMember {
-    /// Reads the member whose database is in the directory `snap` and whose WAL is in `wal`.
+    /// Reads and checks the member's WAL and the metadata in its database.
     pub(super) fn read(
-        snap: &Path,
-        wal: &Path,
+        paths: &Paths,
         limits: ApplyLimits,
         state: EtcdState,
     ) -> Result<EtcdMember, ImportError> {
+        let (snap, wal, default_wal) =
+            (&paths.member.join(GUARD), &paths.etcd_wal, paths.member.join(ETCD_WAL));
+        if default_wal.canonicalize().ok() != wal.canonicalize().ok()
+            && !etcd_segments(&default_wal)?.is_empty()
+            && !etcd_segments(wal)?.is_empty()
+        {
+            return Err(ImportError::TwoWals(wal.clone(), default_wal));
+        }
         let segments = open_segments(wal, state)?;
         let mut database = DatabaseFile::open(snap.join(ETCD_DATABASE), state)?;
         let mut stored = database.read_state()?;
-        let log = read_log(segments, stored.applied.index)?;
+        let log = read_log(segments, EtcdLog::default(), None, stored.applied.index)?;
         let damaged = |problem: String| ImportError::Damaged(wal.to_owned(), problem);
         let identity = log.identity.ok_or_else(|| damaged("it does not name its member".into()))?;
 
@@ -238,7 +341,6 @@ impl EtcdMember {
             stored = database.read_state()?;
         }
         let applied = stored.applied;
-        let tail = tail(&log, applied).map_err(|error| damaged(error.to_string()))?;
         let mut warnings = Vec::new();
         match check_v2_store(snap, wal, &log, limits) {
             Err(ImportError::V2Data(path)) if !stored.may_serve_v2() => warnings.push(format!(
@@ -249,42 +351,14 @@ impl EtcdMember {
             Err(ImportError::Damaged(..)) if !stored.may_serve_v2() => {}
             outcome => outcome?,
         }
-        let effect_of = |entry: &EtcdEntry| {
-            Effect::of(entry, limits)
-                .map_err(|error| ImportError::Entry(wal.to_owned(), entry.id.index, error.to_string()))
-        };
-        let mut entries = Vec::with_capacity(tail.len());
-        for entry in tail {
-            let effect = effect_of(entry)?;
-            if let Effect::Downgrade(is_enabled) = effect {
-                stored.is_downgrading = is_enabled;
-            }
-            entries.push(effect.into_entry(entry, limits));
-        }
-        if stored.is_downgrading {
-            return Err(ImportError::Downgrade(database.path));
-        }
-        let version = minor_version(&stored.cluster_version);
-        match database.find_ambiguity(&entries, &version)? {
-            Some((index, reason)) if state == EtcdState::Stopped => {
-                return Err(ImportError::Entry(wal.to_owned(), index, reason.to_string()));
-            }
-            // A running etcd is about to store the outcome, but its clients may repeat the request.
-            Some((index, reason)) => warnings.push(format!(
-                "entry {index} of etcd's WAL may have had another outcome in etcd: {reason}. etcd leaves no such \
-                 entry if it is stopped with SIGTERM"
-            )),
-            None => {}
-        }
+        let Continuation { hard_state, entries, warnings: more } =
+            database.continuation(&stored, &log, wal, limits, state)?;
+        warnings.extend(more);
         let conf_state = check_membership(&stored, &log, &database.path)?;
         warnings.extend(correct_learner_flags(&mut stored.members, &conf_state));
 
-        let term = log.hard_state.term.max(entries.last().map_or(applied.term, |last| last.term));
-        let vote = log.hard_state.vote.filter(|_| term == log.hard_state.term);
-        let hard_state = HardState { term, vote, commit: log.hard_state.commit.max(applied.index) };
         let members = stored.members.into_iter().map(Row::Member);
         let member_rows = members.chain(stored.removed.into_iter().map(Row::Removed)).collect();
-        let is_torn = log.is_torn;
         Ok(EtcdMember {
             identity,
             database,
@@ -294,7 +368,7 @@ impl EtcdMember {
             member_rows,
             hard_state,
             entries,
-            is_torn,
+            resume: log.resume_point(applied, applied),
             warnings,
         })
     }
@@ -302,6 +376,35 @@ impl EtcdMember {
     /// Returns the size of the converted entries in bytes, which is about what they add to the store.
     pub(super) fn entry_bytes(&self) -> u64 {
         self.entries.iter().map(|entry| entry.data.len() as u64).sum()
+    }
+
+    /// Returns whether the database has an entry of a leader. Those with which a cluster is founded or restored have term 1.
+    pub(super) fn has_had_leader(&self) -> bool {
+        self.applied.term > 1
+    }
+
+    /// Returns Raft's configuration as of `applied`.
+    pub(super) fn members(&self) -> IndexedConfState {
+        IndexedConfState { conf_state: self.conf_state.clone(), index: self.applied.index }
+    }
+
+    /// Returns the rows of the table of members, for the store in `plan`.
+    pub(super) fn membership_rows(&self, plan: &RestorePlan<'_>) -> Result<Vec<Row>, ImportError> {
+        let attributes =
+            ClusterAttributes { founding: Some(self.founding(plan)?), ..ClusterAttributes::default() };
+        Ok([&[Row::Cluster(attributes)], self.member_rows.as_slice()].concat())
+    }
+
+    /// Returns the log that continues a store which is built from the database.
+    pub(super) fn log(&self) -> ImportedLog {
+        let EtcdMember { identity, applied, hard_state, .. } = *self;
+        ImportedLog {
+            identity,
+            boundary: applied,
+            members: self.members(),
+            hard_state,
+            entries: self.entries.clone(),
+        }
     }
 
     /// Returns the founding that the member gets when it is imported with the store in `plan`.
@@ -314,7 +417,7 @@ impl EtcdMember {
 /// Opens the segments in order, and checks that an etcd that must have stopped holds no lock on them.
 ///
 /// The lock on the database is not enough, because a running etcd replaces that file when it defragments.
-fn open_segments(wal: &Path, state: EtcdState) -> Result<Vec<(PathBuf, File)>, ImportError> {
+pub(super) fn open_segments(wal: &Path, state: EtcdState) -> Result<Vec<(PathBuf, File)>, ImportError> {
     let mut segments = Vec::new();
     for path in etcd_segments(wal)? {
         let file = File::open(&path).map_err(|error| DataDirError::Io(path.clone(), "open", error))?;
@@ -333,18 +436,50 @@ fn open_segments(wal: &Path, state: EtcdState) -> Result<Vec<(PathBuf, File)>, I
     if segments.is_empty() { Err(ImportError::WalMissing(wal.to_owned())) } else { Ok(segments) }
 }
 
-/// Reads the WAL. Of the entries up to `applied`, only membership changes and v2 requests keep their payload.
-fn read_log(segments: Vec<(PathBuf, File)>, applied: u64) -> Result<EtcdLog, ImportError> {
+/// Adds the WAL to `log`, from `start` on if that is given. Of the entries up to `applied`, only membership changes and v2
+/// requests keep their payload.
+pub(super) fn read_log(
+    mut segments: Vec<(PathBuf, File)>,
+    mut log: EtcdLog,
+    start: Option<WalPosition>,
+    applied: u64,
+) -> Result<EtcdLog, ImportError> {
     let keeps_data =
         |index, kind, data: &[u8]| index > applied || kind == MEMBERSHIP_CHANGE || v2_request(data).is_some();
-    let (mut log, mut contents, count) = (EtcdLog::default(), Vec::new(), segments.len());
-    for (position, (path, mut file)) in segments.into_iter().enumerate() {
-        contents.clear();
-        file.read_to_end(&mut contents).map_err(|error| DataDirError::Io(path.clone(), "read", error))?;
-        log.read_segment(&contents, position + 1 == count, keeps_data)
+    segments.retain(|(path, _)| start.is_none_or(|start| segment_number(path) >= start.segment));
+    let (mut contents, count) = (Vec::new(), segments.len());
+    for (position, (path, file)) in segments.into_iter().enumerate() {
+        let number = segment_number(&path);
+        let offset = start.filter(|start| start.segment == number).map_or(0, |start| start.offset as usize);
+        let failed = |error| DataDirError::Io(path.clone(), "read", error);
+        let segment = read_written(&file, offset, &mut contents).map_err(failed)?;
+        log.read_segment((number, offset), segment, position + 1 == count, keeps_data)
             .map_err(|damage| ImportError::Damaged(path, damage.to_string()))?;
     }
     Ok(log)
+}
+
+/// Reads `file` from `offset` on into the same place of `buffer`, and returns the buffer up to the end of the file's data.
+/// The space that etcd has only preallocated is left out, if the file system reports it as a hole.
+fn read_written<'b>(file: &File, offset: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
+    let mut end = 0;
+    loop {
+        match seek(file, SeekFrom::Data(end)).and_then(|data| seek(file, SeekFrom::Hole(data))) {
+            Ok(hole) if hole > end => end = hole,
+            Err(Errno::NXIO) => break,
+            _ => {
+                end = file.metadata()?.len();
+                break;
+            }
+        }
+    }
+    let end = end as usize;
+    if buffer.len() < end {
+        // The pages of a new buffer are not touched before `offset`.
+        *buffer = vec![0; end];
+    }
+    file.read_exact_at(&mut buffer[offset.min(end)..end], offset as u64)?;
+    Ok(&buffer[..end])
 }
 
 /// Returns the newest snapshot record at or below `index`, or the position before the first entry.

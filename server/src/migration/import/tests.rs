@@ -93,7 +93,7 @@ impl Segment {
 
 fn read(segment: &[u8], is_last: bool) -> Result<EtcdLog, WalDamage> {
     let mut log = EtcdLog::default();
-    log.read_segment(segment, is_last, |_, _, _| true).map(|()| log)
+    log.read_segment((0, 0), segment, is_last, |_, _, _| true).map(|()| log)
 }
 
 /// Returns the index and term of each entry.
@@ -219,9 +219,10 @@ fn flipped_bit_never_shortens_the_log_silently() {
 fn checksum_continues_across_segments() {
     let first = Segment::after(77).puts(1..=2, 1);
     let mut log = read(&first.bytes, false).unwrap();
-    assert!(log.read_segment(&Segment::after(5).puts(3..=3, 1).bytes, true, |_, _, _| true).is_err());
-    assert!(log.read_segment(&[0; 64], true, |_, _, _| true).is_err());
-    log.read_segment(&Segment::after(first.checksum).puts(3..=3, 1).bytes, true, |_, _, _| false).unwrap();
+    assert!(log.read_segment((0, 0), &Segment::after(5).puts(3..=3, 1).bytes, true, |_, _, _| true).is_err());
+    assert!(log.read_segment((0, 0), &[0; 64], true, |_, _, _| true).is_err());
+    log.read_segment((0, 0), &Segment::after(first.checksum).puts(3..=3, 1).bytes, true, |_, _, _| false)
+        .unwrap();
     assert_eq!((log.entries.len(), log.entries[2].data.len()), (3, 0));
 }
 
@@ -236,18 +237,19 @@ proptest! {
         let _ = read(&[&Segment::new().bytes[..], &data].concat(), true);
         let _ = read(&Segment::new().puts(1..=1, 1).record(kind, &data).bytes, true);
         for data in [request(number, &data), data] {
-            let _ = Effect::of(&EtcdEntry { id: EntryId::default(), kind: kind % 2, data }, LIMITS);
+            let _ = Effect::of(&EtcdEntry { kind: kind % 2, data, ..EtcdEntry::default() }, LIMITS);
         }
     }
 }
 
 fn effect(kind: u64, data: Vec<u8>) -> Effect {
-    Effect::of(&EtcdEntry { id: EntryId::default(), kind, data }, LIMITS).unwrap()
+    Effect::of(&EtcdEntry { kind, data, ..EtcdEntry::default() }, LIMITS).unwrap()
 }
 
 /// Converts the entry of etcd with the given `kind` and `data`.
 pub(in crate::migration) fn import_entry(kind: u64, data: Vec<u8>) -> kontiki_wal::Entry {
-    let entry = EtcdEntry { id: EntryId { index: 1, term: 1 }, kind, data: data.clone() };
+    let entry =
+        EtcdEntry { id: EntryId { index: 1, term: 1 }, kind, data: data.clone(), ..EtcdEntry::default() };
     effect(kind, data).into_entry(&entry, LIMITS)
 }
 
@@ -355,7 +357,7 @@ impl EtcdDir {
     }
 
     fn read(&self) -> EtcdMember {
-        read_source(&Paths::new(self.0.path(), None), LIMITS, EtcdState::Stopped).unwrap()
+        EtcdMember::read(&Paths::new(self.0.path(), None), LIMITS, EtcdState::Stopped).unwrap()
     }
 
     fn import(&self) -> Result<(), ImportError> {

@@ -10,8 +10,11 @@
 //! ```
 //! The checksum is the CRC-32C of the data of all records so far, and continues from segment to segment.
 
+use std::path::Path;
+
 use net::pb::wire::{Fields, Malformed};
 use raft::{ConfState, MemberId};
+use serde::{Deserialize, Serialize};
 use storage::wal::{EntryId, HardState, Identity};
 
 use super::fields::{bytes, integer, integer_list};
@@ -30,10 +33,50 @@ const SECTOR_BYTES: usize = 512;
 /// The highest index or term that Raft accepts.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
 
+/// The size at which etcd completes a segment.
+const SEGMENT_BYTES: u64 = 64_000_000;
+
+/// The number and the size of the applied entries that a [`ResumePoint`] includes, so that a peer which lacks them needs no
+/// snapshot. The number is etcd's default for `--snapshot-catchup-entries`.
+const OLDER_ENTRIES_MAX: u64 = 5000;
+const OLDER_BYTES_MAX: u64 = 32 << 20;
+
+/// The place of a record in the WAL. Places are ordered as the records are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct WalPosition {
+    /// The first number in the name of the segment.
+    pub segment: u64,
+    /// The offset of the record's frame, in bytes.
+    pub offset: u64,
+    /// The record's checksum, which covers all earlier records too.
+    pub checksum: u32,
+}
+
+impl WalPosition {
+    /// Returns the approximate number of bytes from here to `later`.
+    fn bytes_until(self, later: WalPosition) -> u64 {
+        let segments = later.segment.saturating_sub(self.segment);
+        segments.saturating_mul(SEGMENT_BYTES).saturating_add(later.offset).saturating_sub(self.offset)
+    }
+}
+
+/// All that is needed to go on reading the WAL for a store, without its earlier part.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResumePoint {
+    /// The first record to read. It is at or before the last entry of the store's checkpoint.
+    pub start: WalPosition,
+    /// The last entry that the store has applied, and its place.
+    pub applied: EntryId,
+    pub applied_at: WalPosition,
+    /// The last state that has been read, or the default if there is none.
+    pub hard_state: HardState,
+}
+
 /// An entry of etcd's Raft log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct EtcdEntry {
     pub id: EntryId,
+    pub position: WalPosition,
     /// 0 for a request, and 1 for a membership change.
     pub kind: u64,
     pub data: Vec<u8>,
@@ -43,6 +86,7 @@ pub(super) struct EtcdEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SnapshotRecord {
     pub id: EntryId,
+    pub position: WalPosition,
     pub conf_state: ConfState,
 }
 
@@ -95,18 +139,26 @@ impl<'a> Record<'a> {
 }
 
 impl EtcdLog {
-    /// Reads the next segment. Only the last one may end with an incomplete write.
+    /// Returns an empty log that accepts only the segments of `identity`.
+    pub(super) fn of(identity: Identity) -> EtcdLog {
+        EtcdLog { identity: Some(identity), ..EtcdLog::default() }
+    }
+
+    /// Reads the next segment, which has the `number`, from the offset `start` on. Only the last one may end with an
+    /// incomplete write.
     ///
     /// To save memory, the payload of an entry is left empty unless `keeps_data` returns true for the entry's
     /// index, kind and payload.
     pub(super) fn read_segment(
         &mut self,
+        (number, start): (u64, usize),
         segment: &[u8],
         is_last: bool,
         keeps_data: impl Fn(u64, u64, &[u8]) -> bool,
     ) -> Result<(), WalDamage> {
-        let mut offset = 0;
-        while let Some((word, rest)) = segment[offset..].split_first_chunk::<WORD_BYTES>() {
+        let mut offset = start;
+        while let Some((word, rest)) = segment.get(offset..).and_then(<[u8]>::split_first_chunk::<WORD_BYTES>)
+        {
             let damage = |problem| WalDamage { offset, problem };
             let word = u64::from_le_bytes(*word);
             if word == 0 {
@@ -142,13 +194,64 @@ impl EtcdLog {
             if (offset == 0) != (record.kind == CHECKSUM) {
                 return Err(damage("is out of place"));
             }
-            self.checksum = Some(record.checksum);
-            self.add(&record, &keeps_data)
+            self.add((number, offset as u64), &record, &keeps_data)
                 .map_err(|_| damage("is malformed or belongs to another member"))?;
             offset += WORD_BYTES + padded_len;
         }
         // etcd writes the first records of a segment before it gives the file its name.
         if offset == 0 { Err(WalDamage { offset, problem: "is missing" }) } else { Ok(()) }
+    }
+
+    /// Reads the intact records at the start of `input`, which is at `offset` of the segment `number`. Returns their size in
+    /// bytes. This suits a segment that etcd is writing, whose end may be in any state.
+    pub(super) fn read_complete_records(&mut self, number: u64, offset: u64, input: &[u8]) -> usize {
+        let mut len = 0;
+        while let Some((record, frame_len)) = Record::decode_frame(&input[len..])
+            && self.checksum.is_none_or(|before| record.continues(before))
+            && self.add((number, offset + len as u64), &record, |_, _, _| true).is_ok()
+        {
+            len += frame_len;
+        }
+        len
+    }
+
+    /// Returns the entries whose index is above `after` and at most `last`.
+    pub(super) fn entries_between(&self, after: u64, last: u64) -> &[EtcdEntry] {
+        let count_through = |index| self.entries.partition_point(|entry| entry.id.index <= index);
+        &self.entries[count_through(after)..count_through(last.max(after))]
+    }
+
+    /// Returns the place of the entry `id`, or that of a received snapshot which stands for it.
+    pub(super) fn position_of(&self, id: EntryId) -> Option<WalPosition> {
+        match self.entries_between(id.index.saturating_sub(1), id.index) {
+            [entry] if entry.id == id => Some(entry.position),
+            _ => self.snapshots.iter().find(|snapshot| snapshot.id == id).map(|snapshot| snapshot.position),
+        }
+    }
+
+    /// Returns the point for a store whose checkpoint has the entry `checkpoint`, and that has applied the entry `applied`.
+    /// Returns `None` unless the log has both.
+    pub(super) fn resume_point(&self, checkpoint: EntryId, applied: EntryId) -> Option<ResumePoint> {
+        let (mut start, applied_at) = (self.position_of(checkpoint)?, self.position_of(applied)?);
+        if self.term_at(checkpoint.index) == Some(checkpoint.term) {
+            let older =
+                self.entries_between(applied.index.saturating_sub(OLDER_ENTRIES_MAX + 1), checkpoint.index);
+            let first = older.iter().find(|entry| entry.position.bytes_until(applied_at) <= OLDER_BYTES_MAX);
+            start = first.map_or(start, |first| first.position);
+        }
+        Some(ResumePoint { start, applied, applied_at, hard_state: self.hard_state })
+    }
+
+    /// Frees the entries and the snapshot records before `start`.
+    pub(super) fn forget_before(&mut self, start: WalPosition) {
+        self.entries.drain(..self.entries.partition_point(|entry| entry.position < start));
+        self.snapshots.retain(|snapshot| snapshot.position >= start);
+    }
+
+    /// Frees the payloads of the entries up to `index`.
+    pub(super) fn forget_data_through(&mut self, index: u64) {
+        let count = self.entries.partition_point(|entry| entry.id.index <= index);
+        self.entries[..count].iter_mut().for_each(|entry| entry.data = Vec::new());
     }
 
     /// Returns the term of the entry at `index`, if the log has that entry.
@@ -201,13 +304,16 @@ impl EtcdLog {
             && self.check_record(&rest[..rest.len() - fields.remaining()]).is_some()
     }
 
+    /// Adds a record whose checksum has been verified, and whose frame is at an `offset` of a `segment`.
     fn add(
         &mut self,
-        &Record { kind, data, .. }: &Record<'_>,
+        (segment, offset): (u64, u64),
+        &Record { kind, checksum, data }: &Record<'_>,
         keeps_data: impl Fn(u64, u64, &[u8]) -> bool,
     ) -> Result<(), Malformed> {
         let invalid = || Malformed::Generated("invalid record".into());
-        let position = |number| {
+        let position = WalPosition { segment, offset, checksum };
+        let bounded = |number| {
             integer(data, number)
                 .and_then(|value| if value <= NUMBER_MAX { Ok(value) } else { Err(invalid()) })
         };
@@ -222,10 +328,10 @@ impl EtcdLog {
             STATE => {
                 let vote = Some(integer(data, 2)?).filter(|vote| *vote != 0);
                 self.hard_state =
-                    HardState { term: position(1)?, vote: vote.map(MemberId), commit: position(3)? };
+                    HardState { term: bounded(1)?, vote: vote.map(MemberId), commit: bounded(3)? };
             }
             ENTRY => {
-                let id = EntryId { term: position(2)?, index: position(3)? };
+                let id = EntryId { term: bounded(2)?, index: bounded(3)? };
                 let (kind, payload) = (integer(data, 1)?, bytes(data, 4)?);
                 self.truncate_from(id.index);
                 // The indexes jump after a snapshot from the leader, which replaces all earlier entries.
@@ -233,13 +339,17 @@ impl EtcdLog {
                     self.entries.clear();
                 }
                 let data = if keeps_data(id.index, kind, payload) { payload.to_vec() } else { Vec::new() };
-                self.entries.push(EtcdEntry { id, kind, data });
+                self.entries.push(EtcdEntry { id, position, kind, data });
             }
             SNAPSHOT => {
-                let id = EntryId { index: position(1)?, term: position(2)? };
+                let id = EntryId { index: bounded(1)?, term: bounded(2)? };
                 let ids =
                     |number| integer_list(bytes(data, 3)?, number).map(|ids| ids.into_iter().map(MemberId));
-                self.snapshots.push(SnapshotRecord { id, conf_state: ConfState::new(ids(1)?, ids(2)?) });
+                self.snapshots.push(SnapshotRecord {
+                    id,
+                    position,
+                    conf_state: ConfState::new(ids(1)?, ids(2)?),
+                });
                 // Entries that conflict with a committed position can never be committed themselves.
                 if self.term_at(id.index).is_some_and(|term| term != id.term) {
                     self.truncate_from(id.index);
@@ -247,12 +357,24 @@ impl EtcdLog {
             }
             _ => return Err(invalid()),
         }
+        self.checksum = Some(checksum);
         Ok(())
     }
 
     fn truncate_from(&mut self, index: u64) {
         self.entries.truncate(self.entries.partition_point(|entry| entry.id.index < index));
     }
+}
+
+/// Returns the number of the segment at `path`, or `u64::MAX` if its name is malformed.
+pub(super) fn segment_number(path: &Path) -> u64 {
+    let digits = path.file_name().and_then(|name| name.to_str()?.split('-').next());
+    digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(u64::MAX)
+}
+
+/// Returns the size in bytes of the frame with which `input` begins, if it has a valid length word.
+pub(super) fn frame_len(input: &[u8]) -> Option<usize> {
+    Some(WORD_BYTES + frame_lengths(u64::from_le_bytes(*input.first_chunk()?))?.1)
 }
 
 /// Returns the length of a record without and with its padding, or `None` if `word` is not a valid length word.

@@ -24,6 +24,11 @@ pub(super) struct ProcessStats {
     pub disk_read_bytes: Option<f64>,
 }
 
+/// Returns the resident memory of this process in bytes, if it can be read.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    ProcessStats::read().resident_bytes.map(|bytes| bytes as u64)
+}
+
 /// The units of `/proc/self/stat`.
 #[derive(Clone, Copy)]
 struct Units {

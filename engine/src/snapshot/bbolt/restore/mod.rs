@@ -37,7 +37,7 @@ use crate::types::{LeaseId, Member, Revision, Seq};
 use founding::FoundingHasher;
 pub use founding::of_import as import_founding;
 use plan::KeyRow;
-pub use plan::{RestorePlan, read_alarms, read_auth, read_leases};
+pub use plan::{RestorePlan, read_alarms, read_auth, read_compaction_revision, read_leases};
 
 /// The term of the entries that add the initial members.
 const BOOTSTRAP_TERM: u64 = 1;

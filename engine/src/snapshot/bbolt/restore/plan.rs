@@ -392,7 +392,11 @@ impl KeyChecker {
 }
 
 /// Returns the compaction revision. A compaction that etcd had scheduled but not finished counts as well.
-fn read_compaction_revision(database: &Database<'_>) -> Result<Revision, Error> {
+///
+/// # Errors
+///
+/// Returns an error if a page cannot be read, or if a row is malformed.
+pub fn read_compaction_revision(database: &Database<'_>) -> Result<Revision, Error> {
     let meta = database.rows("meta")?;
     let mut compacted = Revision::NEVER_COMPACTED;
     for name in ["finishedCompactRev", "scheduledCompactRev"].map(str::as_bytes) {

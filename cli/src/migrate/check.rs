@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use server::checks::{CheckResult, CheckStatus, check_migration};
 use server::config::Loaded;
 use server::lifecycle::load_config;
@@ -14,24 +14,10 @@ use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 use crate::exit;
 use crate::output::{counted, print_report, printable};
 
-pub(crate) const EXAMPLES: &str = "\
+pub(super) const EXAMPLES: &str = "\
 Examples:
   kontiki migrate check --config-file /etc/etcd/etcd.yaml
   kontiki migrate check --name m1 --data-dir /var/lib/etcd";
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// Check whether an etcd member can be switched to Kontiki, while etcd is still serving.
-    ///
-    /// Run the command on every node, with etcd's flags, ETCD_* variables or --config-file, and with
-    /// its proxy variables. It checks the flags, etcd's version, the WAL, the whole database, the quota,
-    /// the free space and the file system. It also contacts every member at its peer URL, checks the
-    /// quorum, and warns about HTTP proxies. It changes nothing and takes no lock.
-    ///
-    /// The exit status is 1 if a check fails, and otherwise 3 if one could not be made.
-    #[command(verbatim_doc_comment, after_help = EXAMPLES)]
-    Check(CheckArgs),
-}
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
@@ -45,7 +31,7 @@ pub(crate) struct CheckArgs {
 #[error("{0}")]
 pub(crate) struct LogError(OpenError);
 
-pub(crate) fn run(Command::Check(args): Command) -> Result<ExitCode, LogError> {
+pub(super) fn run(args: CheckArgs) -> Result<ExitCode, LogError> {
     let (mut statuses, mut is_printed) = (Vec::new(), true);
     let mut report = |result: CheckResult| {
         is_printed = is_printed && print_report(line(&result) + "\n");
