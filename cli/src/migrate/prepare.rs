@@ -132,7 +132,7 @@ struct EventDisplay {
 
 impl EventDisplay {
     fn show(&mut self, event: RehearsalEvent<'_>) {
-        if !matches!(event, RehearsalEvent::Read(..)) {
+        if !matches!(event, RehearsalEvent::Read(..) | RehearsalEvent::Verified(_)) {
             self.progress = None;
         }
         match event {
@@ -142,14 +142,19 @@ impl EventDisplay {
             }
             RehearsalEvent::AwaitingCompaction => note("Waiting until etcd has finished its compaction."),
             RehearsalEvent::Read(done, total) => {
-                self.progress
-                    .get_or_insert_with(|| Progress::new("Building the store"))
-                    .update(done.min(total), total);
+                self.show_progress("Building the store", done.min(total), total)
+            }
+            RehearsalEvent::Verified(permille) => {
+                self.show_progress("Verifying the store", permille.into(), 1000)
             }
             RehearsalEvent::Warning(text) => note(format_args!("warning: {text}")),
             RehearsalEvent::Compared(report) if self.prints_status => self.show_status(report),
             RehearsalEvent::Compared(_) => {}
         }
+    }
+
+    fn show_progress(&mut self, label: &str, done: u64, total: u64) {
+        self.progress.get_or_insert_with(|| Progress::new(label)).update(done, total);
     }
 
     fn show_status(&mut self, report: &RehearsalReport) {

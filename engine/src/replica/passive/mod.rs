@@ -51,7 +51,8 @@ pub struct PassiveFollower {
     replica: Replica,
     /// The last entry of the newest durable checkpoint.
     checkpointed: EntryId,
-    now: Instant,
+    /// How far the replica's time has been moved ahead of the caller's.
+    skew: Duration,
     /// When the replica's timers are due next.
     timeout_at: Instant,
 }
@@ -81,7 +82,7 @@ impl PassiveFollower {
         log.hard_state = wal::HardState { term: checkpointed.term, vote: None, commit: checkpointed.index };
         wal::open(&mut disk, &log, config.wal, 1).map_err(Error::Wal)?;
         let replica = open::open(config, &mut disk, mapping, 2, now)?.replica;
-        Ok(PassiveFollower { replica, checkpointed, now, timeout_at: now })
+        Ok(PassiveFollower { replica, checkpointed, skew: Duration::ZERO, timeout_at: now })
     }
 
     /// Returns the replica, whose published state is that after [`PassiveFollower::applied`].
@@ -122,7 +123,7 @@ impl PassiveFollower {
                 has_room
             };
             let (batch, rest) = entries.split_at(entries.iter().take_while(fits).count());
-            let last = self.append(batch)?;
+            let last = self.append(batch, clock())?;
             self.run_until(disk, clock, |replica| replica.published() == last)?;
             entries = rest;
         }
@@ -130,7 +131,7 @@ impl PassiveFollower {
     }
 
     /// Sends `entries` to the replica as committed, and returns the last one.
-    fn append(&mut self, entries: &[wal::Entry]) -> Result<EntryId, Fatal> {
+    fn append(&mut self, entries: &[wal::Entry], now: Instant) -> Result<EntryId, Fatal> {
         let (previous, last) = (self.applied(), entries[entries.len() - 1].id());
         assert_eq!(
             last.index - previous.index,
@@ -151,7 +152,7 @@ impl PassiveFollower {
             round: ReadRound(0),
         };
         let message = raft::Message { from: LEADER, to: FOLLOWER, term: Term(last.term), payload };
-        let result = self.replica.step(self.now, Message::Raft(message));
+        let result = self.replica.step(now + self.skew, Message::Raft(message));
         if result.is_ok() && self.replica.raft().commit_index().0 == last.index {
             Ok(last)
         } else {
@@ -166,11 +167,11 @@ impl PassiveFollower {
     ///
     /// Returns [`Fatal`] if a disk operation fails, or if stored data is corrupt.
     pub fn maintain(&mut self, disk: &mut dyn Disk, now: Instant) -> Result<bool, Fatal> {
-        self.now = self.now.max(now);
-        if self.now >= self.timeout_at {
-            self.timeout_at = self.replica.handle_timeout(self.now);
+        let now = now + self.skew;
+        if now >= self.timeout_at {
+            self.timeout_at = self.replica.handle_timeout(now);
         }
-        self.replica.advance(self.now)?;
+        self.replica.advance(now)?;
         let mut has_worked = false;
         while let Some(work) = self.replica.poll_work() {
             has_worked = true;
@@ -181,6 +182,27 @@ impl PassiveFollower {
         while self.replica.poll_message().is_some() || self.replica.poll_event().is_some() {}
         while self.replica.poll_notice().is_some() {}
         Ok(has_worked || self.replica.has_more_work())
+    }
+
+    /// Verifies the checksums of the whole store, with a pass of the scrub that does not wait for its timers. `on_progress`
+    /// is called with the part that is done, from 0 to 1000.
+    ///
+    /// # Errors
+    ///
+    /// See [`PassiveFollower::maintain`].
+    pub fn scrub(
+        &mut self,
+        disk: &mut dyn Disk,
+        clock: &dyn Fn() -> Instant,
+        on_progress: &mut dyn FnMut(u16),
+    ) -> Result<(), Fatal> {
+        let passes = self.replica.integrity().scrub_passes();
+        self.run_until(disk, clock, |replica| {
+            if let Some(permille) = replica.integrity().scrub_status(replica.store()).progress_permille {
+                on_progress(permille);
+            }
+            replica.integrity().scrub_passes() > passes
+        })
     }
 
     /// Writes a last checkpoint, after which no entry may be applied.
@@ -198,11 +220,11 @@ impl PassiveFollower {
         &mut self,
         disk: &mut dyn Disk,
         clock: &dyn Fn() -> Instant,
-        is_done: impl Fn(&Replica) -> bool,
+        mut is_done: impl FnMut(&Replica) -> bool,
     ) -> Result<(), Fatal> {
         while !is_done(&self.replica) {
             if !self.maintain(disk, clock())? && !is_done(&self.replica) {
-                self.now += Duration::from_millis(1);
+                self.skew += self.timeout_at.saturating_duration_since(clock() + self.skew);
             }
         }
         Ok(())

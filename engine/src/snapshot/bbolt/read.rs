@@ -425,6 +425,22 @@ mod tests {
     }
 
     #[test]
+    fn traversal_from_a_key_visits_it_and_all_later_rows() {
+        let (file, rows) = file();
+        let read = |buffer: &mut [u8], at: u64| io::Read::read_exact(&mut &file[at as usize..], buffer);
+        let database = Database::open(&read, file.len() as u64, true).unwrap();
+        for first in rows.keys().flat_map(|key| [key.clone(), [key, &[0][..]].concat()]) {
+            let mut visited = Vec::new();
+            let visit = |key: &[u8], _: &[u8]| {
+                visited.push(key.to_vec());
+                Ok::<_, Error>(())
+            };
+            database.for_each_row_from("key", &first, visit).unwrap();
+            assert!(visited.iter().eq(rows.range(first..).map(|(key, _)| key)));
+        }
+    }
+
+    #[test]
     fn inline_bucket_is_read() {
         let mut inline = bucket_value(0).to_vec();
         put_header(&mut inline, 0, PageKind::Leaf, 1, 0);

@@ -188,8 +188,9 @@ fn minor_version(version: &str) -> Vec<u64> {
     version.split('.').take(2).flat_map(str::parse).collect()
 }
 
-/// The rows of a database that describe its place in the cluster.
+/// The size of a database, and the rows that describe its place in the cluster.
 pub(super) struct StoredState {
+    pub size_bytes: u64,
     pub applied: EntryId,
     storage_version: String,
     /// The lowest version of etcd among the members, or an empty string if it has not been recorded.
@@ -241,6 +242,7 @@ impl StoredState {
         let text =
             |row: Option<&Vec<u8>>| row.map_or_else(String::new, |text| String::from_utf8_lossy(text).into());
         Ok(StoredState {
+            size_bytes: database.size_bytes(),
             applied: EntryId { index: number("consistent_index")?, term: number("term")? },
             storage_version: text(meta.get(&b"storageVersion"[..])),
             cluster_version: text(cluster.get(&b"clusterVersion"[..])),

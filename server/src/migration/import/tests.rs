@@ -19,16 +19,17 @@ use storage::wal::EntryId;
 use super::entry::Effect;
 use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE, WalDamage};
 use super::*;
-use crate::datadir::{DirState, INDEX, inspect, member_dir};
+use crate::datadir::{DirState, GUARD, INDEX, inspect, member_dir};
 use crate::migration::rollback::{RollbackError, RollbackOutcome, RollbackSettings, roll_back};
 use crate::telemetry::logging::Options;
 use crate::version::EtcdVersion;
 
-const LIMITS: ApplyLimits = ApplyLimits { learners_max: 1, lease_ttl_min_seconds: 2, quota_bytes: None };
-const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+pub(super) const LIMITS: ApplyLimits =
+    ApplyLimits { learners_max: 1, lease_ttl_min_seconds: 2, quota_bytes: None };
+pub(super) const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 /// Encodes a protobuf message from its integer fields and its other fields.
-fn message(integers: &[(u32, u64)], others: &[(u32, &[u8])]) -> Vec<u8> {
+pub(super) fn message(integers: &[(u32, u64)], others: &[(u32, &[u8])]) -> Vec<u8> {
     let mut out = Vec::new();
     integers.iter().for_each(|&(number, value)| put_varint_field(&mut out, number, value));
     for &(number, value) in others {
@@ -39,7 +40,7 @@ fn message(integers: &[(u32, u64)], others: &[(u32, &[u8])]) -> Vec<u8> {
 }
 
 /// Encodes an `InternalRaftRequest` of the user `ann` at auth revision 7.
-fn request(number: u32, body: &[u8]) -> Vec<u8> {
+pub(super) fn request(number: u32, body: &[u8]) -> Vec<u8> {
     message(&[], &[(number, body), (100, &message(&[(1, 99), (3, 7)], &[(2, b"ann")]))])
 }
 
@@ -49,18 +50,18 @@ fn put() -> Vec<u8> {
 
 /// Builds a segment of the WAL of member 1 in cluster 9.
 #[derive(Clone)]
-struct Segment {
-    bytes: Vec<u8>,
-    checksum: u32,
+pub(super) struct Segment {
+    pub(super) bytes: Vec<u8>,
+    pub(super) checksum: u32,
 }
 
 impl Segment {
-    fn after(checksum: u32) -> Segment {
+    pub(super) fn after(checksum: u32) -> Segment {
         let segment = Segment { bytes: Vec::new(), checksum }.record(CHECKSUM, &[]);
         segment.record(METADATA, &message(&[(1, 1), (2, 9)], &[]))
     }
 
-    fn new() -> Segment {
+    pub(super) fn new() -> Segment {
         Segment::after(0)
     }
 
@@ -74,15 +75,15 @@ impl Segment {
         self
     }
 
-    fn entry(self, index: u64, term: u64, kind: u64, data: &[u8]) -> Segment {
+    pub(super) fn entry(self, index: u64, term: u64, kind: u64, data: &[u8]) -> Segment {
         self.record(ENTRY, &message(&[(1, kind), (2, term), (3, index)], &[(4, data)]))
     }
 
-    fn puts(self, indexes: std::ops::RangeInclusive<u64>, term: u64) -> Segment {
+    pub(super) fn puts(self, indexes: std::ops::RangeInclusive<u64>, term: u64) -> Segment {
         indexes.fold(self, |segment, index| segment.entry(index, term, 0, &put()))
     }
 
-    fn state(self, term: u64, commit: u64) -> Segment {
+    pub(super) fn state(self, term: u64, commit: u64) -> Segment {
         self.record(STATE, &message(&[(1, term), (2, 1), (3, commit)], &[]))
     }
 
@@ -303,10 +304,10 @@ fn membership_changes_and_registrations_are_converted() {
 }
 
 /// A row of etcd's database, with the name of its bucket.
-type DatabaseRow<'a> = (&'a str, &'a str, &'a [u8]);
+pub(super) type DatabaseRow<'a> = (&'a str, &'a str, &'a [u8]);
 
 /// Returns a database of the only member 1 at entry `index` of `term`. `rows` add to or replace its rows.
-fn database(index: u64, term: u64, rows: &[DatabaseRow<'_>]) -> Vec<u8> {
+pub(super) fn database(index: u64, term: u64, rows: &[DatabaseRow<'_>]) -> Vec<u8> {
     let (index, term) = (index.to_be_bytes(), term.to_be_bytes());
     let defaults: [DatabaseRow<'_>; 4] = [
         ("meta", "consistent_index", &index),
@@ -331,10 +332,10 @@ fn database(index: u64, term: u64, rows: &[DatabaseRow<'_>]) -> Vec<u8> {
 }
 
 /// The data directory of a stopped etcd member.
-struct EtcdDir(tempfile::TempDir);
+pub(super) struct EtcdDir(pub(super) tempfile::TempDir);
 
 impl EtcdDir {
-    fn new(database: &[u8], segment: &Segment) -> EtcdDir {
+    pub(super) fn new(database: &[u8], segment: &Segment) -> EtcdDir {
         let dir = EtcdDir(tempfile::tempdir().unwrap());
         dir.write("snap/db", database);
         dir.write(&format!("wal/{FIRST_SEGMENT}"), &segment.bytes);
@@ -346,11 +347,11 @@ impl EtcdDir {
         EtcdDir::new(&database(3, 2, &[]), &Segment::new().puts(1..=5, 2).state(2, 4))
     }
 
-    fn member(&self) -> PathBuf {
+    pub(super) fn member(&self) -> PathBuf {
         member_dir(self.0.path())
     }
 
-    fn write(&self, name: &str, contents: &[u8]) {
+    pub(super) fn write(&self, name: &str, contents: &[u8]) {
         let path = self.member().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, contents).unwrap();
@@ -360,7 +361,7 @@ impl EtcdDir {
         EtcdMember::read(&Paths::new(self.0.path(), None), LIMITS, EtcdState::Stopped).unwrap()
     }
 
-    fn import(&self) -> Result<(), ImportError> {
+    pub(super) fn import(&self) -> Result<(), ImportError> {
         self.import_within(None)
     }
 
@@ -369,7 +370,7 @@ impl EtcdDir {
         import(self.0.path(), None, ApplyLimits { quota_bytes, ..LIMITS }, Duration::ZERO, &log)
     }
 
-    fn roll_back(&self) -> Result<RollbackOutcome, RollbackError> {
+    pub(super) fn roll_back(&self) -> Result<RollbackOutcome, RollbackError> {
         self.roll_back_with(None)
     }
 
@@ -401,7 +402,7 @@ impl EtcdDir {
     }
 
     /// Returns every path in the data directory, with the contents of the files.
-    fn contents(&self) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    pub(super) fn contents(&self) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
         let (mut all, mut pending) = (BTreeMap::new(), vec![self.0.path().to_owned()]);
         while let Some(path) = pending.pop() {
             pending.extend(fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path()));

@@ -81,6 +81,8 @@ pub enum RehearsalEvent<'a> {
     AwaitingCompaction,
     /// The build has read the first number of bytes, of about the second.
     Read(u64, u64),
+    /// The checksums of this part of an earlier run's store, from 0 to 1000, have been verified.
+    Verified(u16),
     /// The import will leave out or correct a part of etcd's data, as the text says.
     Warning(&'a str),
     /// A round has found the store equal to etcd's database.
@@ -104,7 +106,7 @@ pub struct RehearsalReport {
     pub lag_entries: u64,
     /// The size of the store, and the quota.
     pub usage: QuotaUsage,
-    /// The size of etcd's database file, in bytes.
+    /// The size of etcd's database in bytes, as etcd counts it against the quota.
     pub database_bytes: u64,
     /// The resident memory of this process in bytes, if it is known.
     pub memory_bytes: Option<u64>,
@@ -281,7 +283,6 @@ impl Run<'_> {
 
     /// Makes the checks of an import, and returns the member with its database pinned between two compactions.
     fn read_source(&mut self) -> Result<EtcdMember, Stop> {
-        let mut is_waiting = false;
         loop {
             let source = confirm(&self.paths.member, || {
                 let source = EtcdMember::read(self.paths, self.settings.limits, EtcdState::Running)?;
@@ -292,29 +293,24 @@ impl Run<'_> {
             if !source.has_had_leader() {
                 return Err(Stop::Failed(PrepareError::NoLeaderYet));
             }
-            if source.database.finished_compaction()?.is_some() {
+            if !self.is_compacting(&source.database)? {
                 return Ok(source);
             }
-            self.pause(ROUND_PAUSE, None)?;
-            // etcd commits often while it compacts, so this one has stopped.
-            if source.database.is_newest() {
-                return Ok(source);
-            }
-            if !std::mem::replace(&mut is_waiting, true) {
-                (self.on_event)(RehearsalEvent::AwaitingCompaction);
-            }
-            while self.is_compacting() {
-                self.pause(RETRY_PAUSE, None)?;
-            }
+            (self.on_event)(RehearsalEvent::AwaitingCompaction);
+            while let Ok(file) = DatabaseFile::open(self.paths.database(), EtcdState::Running)
+                && self.is_compacting(&file)?
+            {}
         }
     }
 
-    /// Returns whether etcd is still committing the deletions of a compaction.
-    fn is_compacting(&self) -> bool {
-        DatabaseFile::open(self.paths.database(), EtcdState::Running).is_ok_and(|file| {
-            thread::sleep(CHECK_INTERVAL);
-            matches!(file.finished_compaction(), Ok(None)) && !file.is_newest()
-        })
+    /// Returns whether etcd is deleting the versions of a compaction. If `file` has an unfinished one, this waits for a
+    /// commit, which a stopped etcd does not make.
+    fn is_compacting(&self, file: &DatabaseFile) -> Result<bool, Stop> {
+        if !matches!(file.finished_compaction(), Ok(None)) {
+            return Ok(false);
+        }
+        self.pause(ROUND_PAUSE, None)?;
+        Ok(!file.is_newest())
     }
 
     /// Opens the store, and makes rounds until it is prepared or, when following, until something ends them.
@@ -322,7 +318,11 @@ impl Run<'_> {
         let pacer = self.pacer;
         let on_io = |bytes| pacer.on_io(bytes);
         pacer.begin_job(ROUND_PERCENT);
-        let store = PreparedStore::open(self.dir, self.settings.limits, &on_io)?;
+        let mut store = PreparedStore::open(self.dir, self.settings.limits, &on_io)?;
+        // A round reads only the newest versions, and so does the switch of a large store.
+        if self.builds == 0 {
+            store.scrub(&mut |permille| (self.on_event)(RehearsalEvent::Verified(permille)))?;
+        }
         let mut rounds = Rounds { store, paths: self.paths, pacer, tail: None, ambiguous: None };
         let (mut failures, mut written, mut written_at) = (Failures::default(), None, Instant::now());
         for number in 1.. {
@@ -453,7 +453,7 @@ impl Rounds<'_> {
         let mut tail = match self.tail.take() {
             Some(tail) if stored.applied == self.store.record.compared() => {
                 self.tail = Some(tail);
-                return Ok(Some(file.len));
+                return Ok(Some(stored.size_bytes));
             }
             Some(tail) => tail,
             None => {
@@ -480,7 +480,7 @@ impl Rounds<'_> {
         self.store.record.compared_versions += versions;
         self.ambiguous = None;
         self.tail = Some(tail);
-        Ok(Some(file.len))
+        Ok(Some(stored.size_bytes))
     }
 
     /// Reads the WAL and applies its entries, up to the last one that the database with the state `stored` has. Returns

@@ -135,6 +135,11 @@ impl<'a> PreparedStore<'a> {
         self.follower.maintain(&mut self.disk, Instant::now()).map_err(unusable)
     }
 
+    /// See [`PassiveFollower::scrub`].
+    pub(super) fn scrub(&mut self, on_progress: &mut dyn FnMut(u16)) -> Result<(), Unfit> {
+        self.follower.scrub(&mut self.disk, &Instant::now, on_progress).map_err(unusable)
+    }
+
     /// Writes a last checkpoint.
     pub(super) fn stop(&mut self) -> Result<(), Unfit> {
         self.follower.stop(&mut self.disk, &Instant::now).map_err(unusable)
