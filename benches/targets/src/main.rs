@@ -5,13 +5,17 @@
 //! missed. `benches/README.md` lists the targets.
 
 mod catch_up;
+mod disk_space;
 mod distant_renewals;
+mod filled_etcd;
 mod go_program;
 mod interference;
 mod large_store;
 mod neighbours;
 mod outages;
 mod overload;
+mod preparation;
+mod rehearsal;
 mod report;
 mod round_trips;
 mod selection;
@@ -24,8 +28,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::thread;
+use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use clap::{Parser, ValueEnum};
 use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
@@ -47,7 +52,7 @@ struct Args {
     #[arg(long)]
     full: bool,
 
-    /// For large-store: the duration of the load
+    /// For large-store and rehearsal-lag: the duration of the load
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     minutes: u64,
 
@@ -59,17 +64,18 @@ struct Args {
     #[arg(long, value_name = "FILE")]
     table: Option<PathBuf>,
 
-    /// For whole-stores, round-trips, catch-up, log-memory and slow-link: the sizes, rates and durations, in percent of
-    /// those for which the targets are set
+    /// For switch-outage, the rehearsals, whole-stores, round-trips, catch-up, log-memory and slow-link: the sizes, rates and
+    /// durations, in percent of those for which the targets are set
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     size_percent: u64,
 
-    /// For switch-outage and whole-stores: the number of times that each operation is measured
+    /// For switch-outage, rehearsal-impact and whole-stores: the number of times that each operation is measured
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
 
-    #[command(flatten)]
-    whole_stores: whole_stores::Options,
+    /// For switch-outage and whole-stores: the older Kontiki to compare with, built with the same profile
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
 
     #[command(flatten)]
     large_store: large_store::Options,
@@ -85,6 +91,9 @@ struct Args {
 
     #[command(flatten)]
     switch_outage: switch_outage::Options,
+
+    #[command(flatten)]
+    rehearsal_lag: rehearsal::lag::Options,
 
     /// Flags for the server, such as --kontiki-io-backend=epoll
     #[arg(last = true, value_name = "SERVER_FLAG")]
@@ -112,6 +121,10 @@ enum Measurement {
     Outages,
     /// The pause in writes during a switch from etcd, and during a rollback (needs etcd)
     SwitchOutage,
+    /// The lag, memory and files of `migrate prepare --follow` at etcd's highest rate (needs etcd)
+    RehearsalLag,
+    /// The latency and the elections of etcd beside `migrate prepare --follow` (needs etcd)
+    RehearsalImpact,
     /// A restore, a switch from etcd and a new member, against an older Kontiki (needs etcd and --baseline)
     WholeStores,
     /// The network round trips per request, with 40 ms between members (needs etcd)
@@ -130,6 +143,9 @@ enum Measurement {
 
 impl Measurement {
     fn take(self, binary: &Binary, args: &Args, report: &mut Report) -> Result<()> {
+        let baseline = args.baseline.as_ref().map(|path| Binary::at("baseline", path, "check --baseline"));
+        let baseline =
+            baseline.transpose()?.map(|baseline| Binary { flags: binary.flags.clone(), ..baseline });
         match self {
             Measurement::Lists => interference::lists(binary, args.full, report),
             Measurement::Floods => interference::floods(binary, args.full, report),
@@ -145,12 +161,24 @@ impl Measurement {
             }
             Measurement::SwitchOutage => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("switch-outage.md"));
-                switch_outage::run(binary, &args.switch_outage, args.rounds, &table, report)
+                let Args { switch_outage, rounds, size_percent, .. } = args;
+                switch_outage::run(binary, baseline, switch_outage, *rounds, *size_percent, &table, report)
+            }
+            Measurement::RehearsalLag => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("rehearsal-lag.md"));
+                let duration =
+                    Duration::from_secs(args.minutes * 60).mul_f64(args.size_percent as f64 / 100.0);
+                rehearsal::lag::run(binary, &args.rehearsal_lag, duration, &table, report)
+            }
+            Measurement::RehearsalImpact => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("rehearsal-impact.md"));
+                rehearsal::impact::run(binary, args.rounds, args.size_percent, &table, report)
             }
             Measurement::WholeStores => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("whole-stores.md"));
-                let Args { whole_stores, selection, rounds, size_percent, .. } = args;
-                whole_stores::run(binary, whole_stores, selection, *rounds, *size_percent, &table, report)
+                let Args { selection, rounds, size_percent, .. } = args;
+                let baseline = baseline.context("whole-stores needs --baseline")?;
+                whole_stores::run(binary, &baseline, selection, *rounds, *size_percent, &table, report)
             }
             Measurement::RoundTrips => round_trips::run(binary, args.size_percent, report),
             Measurement::DistantRenewals => {

@@ -63,6 +63,13 @@ pub(crate) fn list_seconds(times: &[Duration]) -> String {
     times.iter().map(|time| format!("{:.1} s", time.as_secs_f64())).collect::<Vec<_>>().join(", ")
 }
 
+/// Returns the median of `times`, of which there must be at least one.
+pub(crate) fn median(times: impl Iterator<Item = Duration>) -> Duration {
+    let mut sorted: Vec<_> = times.collect();
+    sorted.sort();
+    (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2
+}
+
 /// Returns the name and the version of the server `binary`.
 pub(crate) fn version(binary: &Binary) -> Result<String> {
     let lines = binary.run(&["--version"], HANG_TIMEOUT)?.output;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -22,6 +21,7 @@ use rustls::ClientConfig;
 
 use super::STEP_TIMEOUT;
 use super::reads::Reads;
+use crate::disk_space::allocated_bytes;
 
 /// The TLS port of one member, and the client certificate for it.
 #[derive(Clone, Debug)]
@@ -237,11 +237,4 @@ fn process_totals(id: u32) -> Option<[u64; 3]> {
     let field = |name| io.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
     let ticks = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().ok());
     Some([field("read_bytes: ")?, field("write_bytes: ")?, ticks.sum::<Option<u64>>()?])
-}
-
-/// Returns the disk space of `path` and everything below it. Files may be deleted meanwhile.
-fn allocated_bytes(path: &Path) -> u64 {
-    let below =
-        fs::read_dir(path).into_iter().flatten().flatten().map(|entry| allocated_bytes(&entry.path()));
-    path.metadata().map_or(0, |metadata| 512 * metadata.blocks()) + below.sum::<u64>()
 }

@@ -7,13 +7,13 @@ mod source;
 mod stores;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::server::Binary;
 
-use crate::report::{Report, describe_setup, list_seconds, version};
+use crate::report::{Report, describe_setup, list_seconds, median, version};
 use crate::selection::Selection;
 use source::{Sample, Source};
 use stores::{STORES, Store};
@@ -23,40 +23,28 @@ const COPY_RATIO_MAX: f64 = 1.5;
 /// The amount by which the peak memory may exceed the baseline's.
 const EXTRA_MEMORY_MIB_MAX: u64 = 64;
 
-/// The command-line options of the measurement.
-#[derive(Debug, clap::Args)]
-#[group(id = "whole-stores")]
-pub(crate) struct Options {
-    /// For whole-stores: the older Kontiki to compare with, built with the same profile
-    #[arg(long, value_name = "PROGRAM")]
-    baseline: Option<PathBuf>,
-}
-
 /// Measures the selected stores, with `size_percent` of their keys, and writes the report to `path`.
 pub(crate) fn run(
     subject: &Binary,
-    options: &Options,
+    baseline: &Binary,
     selection: &Selection,
     rounds: u32,
     size_percent: u64,
     path: &Path,
     report: &mut Report,
 ) -> Result<()> {
-    let baseline = options.baseline.as_ref().context("whole-stores needs --baseline")?;
-    let baseline =
-        Binary { flags: subject.flags.clone(), ..Binary::at("baseline", baseline, "check --baseline")? };
     let mut text = format!(
         "# Operations on a whole store\n\n\
          `cargo xtask targets whole-stores` wrote this report. It lists the time of each round. Ratios and limits use \
          the medians.\nMemory and sizes are the largest of all rounds, with the baseline's in parentheses.\n\n\
          {}| Baseline | {} |\n",
         describe_setup(subject)?,
-        version(&baseline)?
+        version(baseline)?
     );
     for mut store in selection.filter(STORES.to_vec())? {
         store.keys = store.keys * size_percent / 100;
         println!("  {store}");
-        text += &measure([&baseline, subject], &store, rounds, report)?;
+        text += &measure([baseline, subject], &store, rounds, report)?;
     }
     println!("\n{text}");
     fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
@@ -79,7 +67,7 @@ fn measure(binaries: [&Binary; 2], store: &Store, rounds: u32, report: &mut Repo
          |---|---:|---:|---:|---:|---:|---:|---:|---|\n",
         list_seconds(&copies)
     );
-    let disk_limit = median(&copies).mul_f64(COPY_RATIO_MAX);
+    let disk_limit = median(copies.iter().copied()).mul_f64(COPY_RATIO_MAX);
     let targets = [
         ("Restore and start", store.restore_ratio_max, disk_limit),
         ("The switch from etcd, until the first write", store.switch_ratio_max, disk_limit),
@@ -88,9 +76,9 @@ fn measure(binaries: [&Binary; 2], store: &Store, rounds: u32, report: &mut Repo
     for (operation, (name, ratio_max, limit_min)) in targets.into_iter().enumerate() {
         let [old, new] =
             samples.each_ref().map(|rounds| Summary::of(rounds.iter().map(|round| round[operation])));
-        let limit = median(&old.times).mul_f64(ratio_max).max(limit_min);
+        let limit = median(old.times.iter().copied()).mul_f64(ratio_max).max(limit_min);
         let label = format!("{name} ({})", store.name);
-        report.at_most(&label, median(&new.times), limit);
+        report.at_most(&label, median(new.times.iter().copied()), limit);
         report.at_most(&format!("{label}, peak MiB"), new.peak_mib, old.peak_mib + EXTRA_MEMORY_MIB_MAX);
         report.at_most(&format!("{label}, bytes of the store"), new.store_bytes, old.store_bytes);
         let wrong_hashes = old.wrong_hashes + new.wrong_hashes;
@@ -99,7 +87,7 @@ fn measure(binaries: [&Binary; 2], store: &Store, rounds: u32, report: &mut Repo
             "| {name} | {} | {} | {:.2} | {ratio_max:.2} | {} | {} ({}) | {} ({}) | {} |\n",
             list_seconds(&old.times),
             list_seconds(&new.times),
-            median(&new.times).div_duration_f64(median(&old.times)),
+            median(new.times.iter().copied()).div_duration_f64(median(old.times.iter().copied())),
             list_seconds(&[limit]),
             new.peak_mib,
             old.peak_mib,
@@ -131,10 +119,4 @@ impl Summary {
         }
         summary
     }
-}
-
-fn median(times: &[Duration]) -> Duration {
-    let mut sorted = times.to_vec();
-    sorted.sort();
-    (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2
 }
