@@ -494,24 +494,36 @@ impl ChunkAppend {
 #[derive(Debug)]
 pub struct PackedChunk {
     bytes: Vec<u8>,
+    /// The offset of the chunk in `bytes`.
+    start: usize,
     table: RecordTable,
 }
 
 impl PackedChunk {
     /// Creates an empty chunk that covers the history from record `first_seq` at revision `first_main` on.
     pub fn new(first_seq: Seq, first_main: Revision) -> PackedChunk {
-        PackedChunk { bytes: vec![0; HEADER_LEN], table: RecordTable::new(first_seq, first_main) }
+        PackedChunk::after(Vec::new(), first_seq, first_main)
     }
 
-    /// Reserves memory for a region of `len` bytes.
-    pub fn with_capacity(mut self, len: usize) -> PackedChunk {
-        self.bytes.reserve_exact(len + BLOCK_SIZE);
-        self
+    /// Works like [`PackedChunk::new`], but builds the chunk at the end of `bytes`, so that several chunks can be
+    /// written together without a copy.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `bytes` does not consist of whole blocks.
+    pub fn after(mut bytes: Vec<u8>, first_seq: Seq, first_main: Revision) -> PackedChunk {
+        let start = bytes.len();
+        assert!(
+            start.is_multiple_of(BLOCK_SIZE),
+            "chunk {first_seq} would start at unaligned offset {start}"
+        );
+        bytes.resize(start + HEADER_LEN, 0);
+        PackedChunk { bytes, start, table: RecordTable::new(first_seq, first_main) }
     }
 
     /// Returns the size that the chunk would take in a segment file if it were finished now, in bytes.
     pub fn region(&self) -> usize {
-        (self.bytes.len() + self.table.encoded_len()).next_multiple_of(BLOCK_SIZE)
+        (self.bytes.len() - self.start + self.table.encoded_len()).next_multiple_of(BLOCK_SIZE)
     }
 
     /// Returns the number of records added so far.
@@ -537,19 +549,20 @@ impl PackedChunk {
     ///
     /// Panics if [`PackedChunk::can_index`] is false for the record.
     pub fn push(&mut self, record: &Record<'_>) {
-        self.table.push(record.seq(), record.main(), self.bytes.len());
+        self.table.push(record.seq(), record.main(), self.bytes.len() - self.start);
         self.bytes.extend_from_slice(record.bytes());
         self.bytes.resize(self.bytes.len().next_multiple_of(record::ALIGN), 0);
     }
 
-    /// Writes the header and the table, and returns the bytes of the whole region together with the table.
+    /// Writes the header and the table, and returns the bytes of the whole region together with the table. The region
+    /// follows the bytes that were passed to [`PackedChunk::after`].
     pub fn finish(mut self) -> (Vec<u8>, RecordTable) {
         let region = self.region();
-        self.bytes.resize(region - self.table.encoded_len(), 0);
+        self.bytes.resize(self.start + region - self.table.encoded_len(), 0);
         self.table.encode(&mut self.bytes);
         let mut header = Vec::with_capacity(HEADER_LEN);
         put_header(&mut header, region, self.table.first_seq, self.table.first_main);
-        self.bytes[..HEADER_LEN].copy_from_slice(&header);
+        self.bytes[self.start..][..HEADER_LEN].copy_from_slice(&header);
         (self.bytes, self.table)
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use storage::disk::{Durability, FileName, Op};
+use storage::disk::{BLOCK_SIZE, Durability, FileName, Op};
 
 use super::Config;
 use super::chunk::PackedChunk;
@@ -29,7 +29,8 @@ pub struct HistoryImporter {
     segment: u64,
     offset: u64,
     packed: Option<PackedChunk>,
-    /// Finished chunks that are not part of a write yet. They end at `offset`.
+    /// Finished chunks that are not part of a write yet. They end at `offset`. The next chunk takes this buffer, and
+    /// is built at its end.
     write_buffer: Vec<u8>,
     last: (Seq, Revision),
     chunks: Vec<ChunkInfo>,
@@ -70,9 +71,12 @@ impl HistoryImporter {
         if self.packed.as_ref().is_some_and(is_full) {
             self.end_chunk();
         }
-        self.packed
-            .get_or_insert_with(|| PackedChunk::new(seq, main).with_capacity(chunk_bytes))
-            .push(record);
+        let begin = || {
+            let mut buffer = std::mem::take(&mut self.write_buffer);
+            buffer.reserve_exact((CHUNKS_PER_WRITE * chunk_bytes + BLOCK_SIZE).saturating_sub(buffer.len()));
+            PackedChunk::after(buffer, seq, main)
+        };
+        self.packed.get_or_insert_with(begin).push(record);
         self.last = (seq, main);
         true
     }
@@ -100,9 +104,13 @@ impl HistoryImporter {
 
     fn end_chunk(&mut self) {
         let Some(packed) = self.packed.take() else { return };
-        let (bytes, table) = packed.finish();
-        if self.offset + bytes.len() as u64 > self.config.segment_bytes {
+        let region = packed.region();
+        let (buffer, table) = packed.finish();
+        self.write_buffer = buffer;
+        if self.offset + region as u64 > self.config.segment_bytes {
+            let chunk = self.write_buffer.split_off(self.write_buffer.len() - region);
             self.end_file();
+            self.write_buffer = chunk;
         }
         let info = ChunkInfo {
             first_seq: table.first_seq(),
@@ -111,16 +119,13 @@ impl HistoryImporter {
             last_main: self.last.1,
             segment: self.segment,
             offset: self.offset,
-            region: bytes.len() as u32,
+            region: region as u32,
             records: table.len() as u32,
             obsolete: 0,
         };
         self.ops.extend((info.offset == 0).then_some(Op::Create { file: info.file(), len: 0 }));
         self.offset += u64::from(info.region);
         self.chunks.push(info);
-        self.write_buffer
-            .reserve((CHUNKS_PER_WRITE * self.config.chunk_bytes).saturating_sub(self.write_buffer.len()));
-        self.write_buffer.extend_from_slice(&bytes);
         if self.write_buffer.len() > (CHUNKS_PER_WRITE - 1) * self.config.chunk_bytes {
             self.write();
         }
