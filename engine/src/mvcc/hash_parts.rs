@@ -5,8 +5,8 @@
 //! hash of a compaction reads no value, and neither does the first pass of a snapshot.
 //!
 //! [Reclaim](crate::mvcc::reclaim) writes the parts in the order of the records, and removes those of the
-//! records that it drops. Readers use the records themselves beyond the last stored part, so a store that has
-//! no parts yet gives the same results.
+//! records that it drops. A store that is built from etcd's database has them from the start. Readers use the
+//! records themselves beyond the last stored part, so a store that has no parts yet gives the same results.
 //!
 //! An index row of [`Table::HashPart`] has a big-endian sequence number as its key. It has an entry for every
 //! record that is after the key of the previous row and not after its own. It may also have entries for records
@@ -115,6 +115,11 @@ impl PartsEncoder {
     /// Returns whether another entry might make the value too long to be stored in a leaf.
     pub fn is_full(&self) -> bool {
         self.bytes.len() + ENTRY_BYTES_MAX > VALUE_INLINE_MAX
+    }
+
+    /// Returns the sequence number of the last entry, or 0 if there is none.
+    pub fn last_seq(&self) -> Seq {
+        Seq(self.last.0)
     }
 
     /// Returns the encoded entries.

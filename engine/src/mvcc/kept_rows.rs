@@ -16,9 +16,9 @@ use storage::sched::Budget;
 
 use crate::crc;
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, HashPart, Predecessor, RecordPart};
+use crate::mvcc::hash_parts::{self, HashPart, RecordPart};
 use crate::mvcc::range::Progress;
-use crate::mvcc::rows::BucketRow;
+use crate::mvcc::rows;
 use crate::mvcc::view::View;
 use crate::types::{Revision, Seq};
 
@@ -271,11 +271,10 @@ fn read_parts<R: ReadPages>(
     let end = run.end_seq;
     for record in run.through(last) {
         let record = record?;
-        let (seq, part) = (record.seq(), BucketRow::of(&record).hash_part());
-        parts.push(RecordPart { seq, main: record.main(), prev: Predecessor::of(&record), part });
+        parts.push(rows::part_of(&record));
         budget.charge(record.wire().len());
         if !budget.spend() || parts.len() == RUN_ROWS_MAX {
-            return Ok(Seq(seq.0 + 1));
+            return Ok(Seq(record.seq().0 + 1));
         }
     }
     Ok(end)

@@ -18,7 +18,7 @@ use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, HashPart, RecordPart};
+use crate::mvcc::hash_parts::{self, HashPart, Predecessor, RecordPart};
 use crate::mvcc::history::record::Record;
 use crate::mvcc::live_set::LiveSet;
 use crate::mvcc::range::Progress;
@@ -129,6 +129,12 @@ impl<'a> BucketRow<'a> {
         };
         BucketRow { key: RowKey::new(record.main(), record.sub(), tombstone), value, seq: Some(record.seq()) }
     }
+}
+
+/// Computes the hash part of `record`, as the index stores it.
+pub fn part_of(record: &Record<'_>) -> RecordPart {
+    let part = BucketRow::of(record).hash_part();
+    RecordPart { seq: record.seq(), main: record.main(), prev: Predecessor::of(record), part }
 }
 
 /// An incremental scan over the rows of etcd's `key` bucket.

@@ -7,11 +7,11 @@ use storage::pager::page::WritePages;
 
 use super::{ReclaimBudget, ReclaimMode};
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, PartsEncoder, Predecessor, RecordPart};
+use crate::mvcc::hash_parts::{self, PartsEncoder};
 use crate::mvcc::history::{ChunkAge, History};
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::rows::BucketRow;
+use crate::mvcc::rows;
 use crate::types::{Revision, Seq};
 
 /// The key under which [`Table::Misc`] stores the last record that the hash parts cover, as a little-endian
@@ -74,13 +74,7 @@ impl PartWriter {
         budget.steps -= 1;
         for record in run {
             let record = record?;
-            let part = BucketRow::of(&record).hash_part();
-            row.push(RecordPart {
-                seq: record.seq(),
-                main: record.main(),
-                prev: Predecessor::of(&record),
-                part,
-            });
+            row.push(rows::part_of(&record));
             budget.steps = budget.steps.saturating_sub(1 + (record.bytes().len() / BYTES_PER_STEP) as u32);
             if row.is_full() {
                 last = record.seq();

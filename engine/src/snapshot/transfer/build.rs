@@ -18,6 +18,7 @@ use super::install::Error;
 use super::sort::{BATCH_BYTES, Run, Sorter};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::lease::record as lease;
+use crate::mvcc::hash_parts::{PartsEncoder, RecordPart};
 use crate::mvcc::history::HistoryMark;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::index::entry::KeyEntry;
@@ -32,6 +33,8 @@ pub struct StoreBuilder {
     pages: pager::Writer,
     /// The keys with their encoded entries.
     keys: Sorter,
+    /// The rows of the hash parts that have been added.
+    parts: Vec<PartsEncoder>,
     /// Whether any record has had a lease.
     has_leases: bool,
     /// The reclaim watermark of the source. Records that are obsolete at this revision must be absent.
@@ -47,7 +50,14 @@ impl StoreBuilder {
     /// some of those could resurrect a deleted key.
     pub fn begin(pages: pager::Writer, watermark: Revision) -> StoreBuilder {
         let last = (Seq(0), Revision::INITIAL);
-        StoreBuilder { pages, keys: Sorter::new(BATCH_BYTES), has_leases: false, watermark, last }
+        StoreBuilder {
+            pages,
+            keys: Sorter::new(BATCH_BYTES),
+            parts: Vec::new(),
+            has_leases: false,
+            watermark,
+            last,
+        }
     }
 
     /// Returns the sequence number and revision of the last record added.
@@ -77,22 +87,40 @@ impl StoreBuilder {
         self.keys.push(key, &entry.encode(), |older, newer| supersede(older, newer, self.watermark))
     }
 
-    /// Ends the records, and builds the pages for the keys and their lease attachments.
+    /// Adds the hash part of the record that was added last.
+    ///
+    /// The caller must do this either for every record or for none. In the latter case, reclaim writes the parts later.
+    pub fn add_part(&mut self, part: RecordPart) {
+        assert_eq!(part.seq, self.last.0, "the hash part is not that of the last record");
+        if self.parts.last().is_none_or(PartsEncoder::is_full) {
+            self.parts.push(PartsEncoder::default());
+        }
+        self.parts.last_mut().expect("the last row has room").push(part);
+    }
+
+    /// Ends the records, and builds the pages for the keys, their lease attachments and the hash parts.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Corrupt`] if a record turns out to be obsolete.
     pub fn build_index(self) -> Result<NewIndex, Error> {
-        let StoreBuilder { mut pages, keys, has_leases, watermark, last } = self;
+        let StoreBuilder { mut pages, keys, parts, has_leases, watermark, last } = self;
         let keys = keys.finish(|older, newer| supersede(older, newer, watermark))?;
         let mut tree = bulk::Builder::default();
         if has_leases {
             attachments(&keys).drain(|row, _| tree.push(&mut pages, &Table::LeaseKeys.key(row), &[], false));
         }
+        let parts_last = parts.last().map(PartsEncoder::last_seq);
+        for row in parts {
+            tree.push(&mut pages, &Table::HashPart.key(&row.last_seq().0.to_be_bytes()), row.bytes(), false);
+        }
         keys.drain(|key, entry| tree.push(&mut pages, &Table::Keys.key(key), entry, decode(entry).is_live()));
         let root = tree.finish(&mut pages);
         let mut index = NewIndex { index: Index::new(pages, root), watermark, last };
         index.put_row(Table::Misc, b"format", &[1]);
+        if let Some(last) = parts_last {
+            index.put_row(Table::Misc, reclaim::PARTS_ROW, &last.0.to_le_bytes());
+        }
         Ok(index)
     }
 }

@@ -29,6 +29,7 @@ use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::history::{self, jump::JumpTable};
 use crate::mvcc::index::table::Table;
+use crate::mvcc::rows;
 use crate::mvcc::store::StoreState;
 use crate::snapshot::transfer::build::{NewIndex, StoreBuilder};
 use crate::snapshot::transfer::hint::Hint;
@@ -186,6 +187,9 @@ type OnRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 type RunOp<'a> = &'a mut dyn FnMut(Op) -> Result<(), DiskError>;
 
 /// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.
+///
+/// It also writes the [hash parts](crate::mvcc::hash_parts), while each record is in the CPU's cache. An imported member
+/// compares its hash with a peer's before it serves, and both would otherwise have to read their whole history for that.
 struct KeyImporter {
     builder: StoreBuilder,
     history: HistoryImporter,
@@ -266,6 +270,7 @@ impl KeyImporter {
             let record = Record::trusted(&self.unsealed);
             self.builder
                 .add(Hint::from_record(&record).expect("the row was validated when it was parsed"))?;
+            self.builder.add_part(rows::part_of(&record));
             assert!(
                 self.history.add(&record),
                 "the history rejected record {}, which is indexed",

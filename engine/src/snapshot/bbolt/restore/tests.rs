@@ -14,6 +14,7 @@ use crate::apply::tests::world::World;
 use crate::auth::{Auth, User};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::{HashTask, KvHash};
+use crate::mvcc::hash_parts;
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::RowKey;
 use crate::mvcc::view::View;
@@ -462,6 +463,29 @@ fn measured_size_is_the_one_that_counts_against_the_quota() {
         let size = member.replica.store().db_size();
         // The rows of the members and the chunks may split a page.
         assert!((measured..=measured + 8192).contains(&size), "{key_bytes}: {measured} and {size} bytes");
+    }
+}
+
+#[test]
+fn restored_store_has_the_hash_part_of_every_record() {
+    for (count, compacted, bump) in [(0, 0, 0), (1, 0, 0), (500, 0, 0), (500, 250, 0), (500, 250, 50)] {
+        let file = file_of_rows(&random_history(&mut Pcg::new(1), count), compacted);
+        let target = restore_target(1);
+        let mut member = RestoredMember::open(restore_bumped(&file, &target, bump).unwrap().0, &target);
+        let store = member.replica.store();
+        assert!(!store.reclaim_state().has_parts_to_write(store.history()), "{count} rows");
+        member.read(|view| {
+            let (mut stored, mut row, mut from) = (Vec::new(), Vec::new(), Seq(1));
+            while let Some(last) = hash_parts::read_row(&view.index, from, &mut row)? {
+                stored.append(&mut row);
+                from = Seq(last.0 + 1);
+            }
+            assert_eq!(stored.len() as u64, view.history.last_seq().0);
+            for (seq, part) in (1..).map(Seq).zip(stored) {
+                assert_eq!(part, rows::part_of(&view.history.record(seq)?.unwrap()));
+            }
+            Ok(())
+        });
     }
 }
 
