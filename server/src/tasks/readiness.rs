@@ -61,7 +61,12 @@ pub(crate) async fn catch_up(
         replica.status().rejection().is_some() || replica.peers().stop_reason().is_some()
     };
     while is_unusable() || context.linearizable_read().await.is_err() || is_unusable() {
-        context.next_tick().await;
+        // The clients of a switch are waiting for the verification, which usually ends well before the next tick.
+        if is_verifying_import(&context.state.borrow().store) {
+            runtime.sleep(POLL_INTERVAL).await;
+        } else {
+            context.next_tick().await;
+        }
     }
     // The member knows that it is alone only once it has applied its log.
     if is_reachable && context.state.borrow().store.peers().may_be_refounded() {
@@ -79,4 +84,9 @@ pub(crate) async fn catch_up(
     }
     context.state.borrow_mut().store.set_startup_phase(StartupPhase::Serving);
     context.wake();
+}
+
+/// Returns whether `replica` was imported from etcd, and has the peers that it needs to verify its store.
+fn is_verifying_import(replica: &Replica) -> bool {
+    replica.integrity().is_verifying_import() && replica.peers().voters_missing_for_quorum() == 0
 }

@@ -55,6 +55,8 @@ pub enum Task {
     Stream,
     /// Finding expired leases and proposing their revocations.
     LeaseExpiry,
+    /// Computing a hash that an imported or repaired member waits for before it serves clients.
+    Verification,
     /// Sending a Raft snapshot to a follower.
     RaftSnapshot,
     /// Freeing the space of compacted revisions.
@@ -73,7 +75,7 @@ pub enum Task {
 
 impl Task {
     /// Every task, in the order of its discriminant.
-    pub const ALL: [Task; 14] = [
+    pub const ALL: [Task; 15] = [
         Task::Apply,
         Task::WatchMatch,
         Task::Send,
@@ -81,6 +83,7 @@ impl Task {
         Task::Scan,
         Task::Stream,
         Task::LeaseExpiry,
+        Task::Verification,
         Task::RaftSnapshot,
         Task::Reclaim,
         Task::CompactionHash,
@@ -95,7 +98,7 @@ impl Task {
     pub const fn class(self) -> Class {
         match self {
             Task::Apply | Task::WatchMatch | Task::Send | Task::InlineRead => Class::Foreground,
-            Task::Scan | Task::Stream | Task::LeaseExpiry => Class::Bulk,
+            Task::Scan | Task::Stream | Task::LeaseExpiry | Task::Verification => Class::Bulk,
             Task::RaftSnapshot => Class::Recovery,
             Task::Reclaim
             | Task::CompactionHash

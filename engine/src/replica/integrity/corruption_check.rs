@@ -34,6 +34,9 @@ use crate::types::{MemberId, Revision};
 /// The member ID that stands for the whole cluster in an alarm.
 const ALL_MEMBERS: MemberId = MemberId(0);
 
+/// The tasks under which hashes are computed. Only the corruption check is paused in favour of writes.
+const HASH_TASKS: [Task; 2] = [Task::Verification, Task::CorruptionCheck];
+
 /// The intervals of the leader's periodic corruption checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckSchedule {
@@ -59,12 +62,21 @@ pub(in crate::replica) struct CorruptionChecker {
     last_request_id: u64,
     /// The revision of the newest compaction on whose hash all members agreed.
     agreed_compaction: Revision,
-    /// The hashes being computed, with their request IDs, by requesting member.
-    tasks: BTreeMap<MemberId, (u64, HashTask)>,
+    /// The hashes being computed, by requesting member.
+    tasks: BTreeMap<MemberId, RequestedHash>,
     /// The last hash computed for each member, with its request ID, in case the response is lost.
     computed: BTreeMap<MemberId, (u64, KvHash)>,
     /// Whether hashing waits for a load after a cache miss.
     blocked: bool,
+}
+
+/// A hash that is being computed for a member.
+#[derive(Debug)]
+struct RequestedHash {
+    request_id: u64,
+    /// The one of [`HASH_TASKS`] whose share the hash uses.
+    share: Task,
+    task: HashTask,
 }
 
 /// The result of a check that the replica has to act on.
@@ -156,9 +168,17 @@ impl CorruptionChecker {
         !self.tasks.is_empty() && !self.blocked
     }
 
+    /// Reports to `scheduler` which hashes could continue.
+    pub(crate) fn report_backlog(&self, scheduler: &mut Scheduler) {
+        for share in HASH_TASKS {
+            scheduler
+                .set_backlog(share, self.has_work() && self.tasks.values().any(|hash| hash.share == share));
+        }
+    }
+
     /// Returns the oldest revision that a hash in progress needs. Reclaim must not pass it.
     pub(crate) fn oldest_revision(&self) -> Option<Revision> {
-        self.tasks.values().map(|(_, task)| task.pin()).min()
+        self.tasks.values().map(|hash| hash.task.pin()).min()
     }
 
     /// Begins the check at startup, replacing any check in progress.
@@ -174,15 +194,15 @@ impl CorruptionChecker {
         loader: &mut CacheLoader,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
-        if !self.has_work() || scheduler.grant(Task::CorruptionCheck).0 == 0 {
+        let can_run = |hash: &RequestedHash| !self.blocked && scheduler.grant(hash.share).0 > 0;
+        let Some((&member, hash)) = self.tasks.iter_mut().find(|(_, hash)| can_run(hash)) else {
             return Ok(());
-        }
-        let mut first = self.tasks.first_entry().expect("there is a hash to compute");
-        let (member, &mut (request_id, ref mut task)) = (*first.key(), first.get_mut());
-        match scheduler.run(Task::CorruptionCheck, |budget| task.advance(&store.view(), budget)) {
+        };
+        let &mut RequestedHash { request_id, share, ref mut task } = hash;
+        match scheduler.run(share, |budget| task.advance(&store.view(), budget)) {
             Ok(Progress::More) => {}
             Ok(Progress::Done(hash)) => {
-                first.remove();
+                self.tasks.remove(&member);
                 self.computed.insert(member, (request_id, hash));
                 if member != self.local_id {
                     outbox.send_hash(member, request_id, HashBody::Response(hash));
@@ -209,7 +229,9 @@ impl CorruptionChecker {
         if matches!(subject, HashOf::Revision(revision) if revision.0 < 1) {
             return;
         }
-        match self.request_hash(from, request_id, subject, store, hasher) {
+        let is_verification = matches!(subject, HashOf::AfterIndex(_));
+        let share = if is_verification { Task::Verification } else { Task::CorruptionCheck };
+        match self.request_hash(from, request_id, subject, share, store, hasher) {
             HashState::Ready(hash) => outbox.send_hash(from, request_id, HashBody::Response(hash)),
             HashState::Compacted => outbox.send_hash(from, request_id, HashBody::Compacted),
             HashState::Pending => {}
@@ -292,12 +314,13 @@ impl CorruptionChecker {
         });
     }
 
-    /// Returns the hash that `member` has requested, and starts computing it if necessary.
+    /// Returns the hash that `member` has requested, and starts computing it as the task `share` if necessary.
     pub(super) fn request_hash(
         &mut self,
         member: MemberId,
         request_id: u64,
         subject: HashOf,
+        share: Task,
         store: &WritableStore,
         hasher: &CompactionHasher,
     ) -> HashState {
@@ -309,12 +332,12 @@ impl CorruptionChecker {
             HashOf::Revision(revision) => revision,
             HashOf::AfterIndex(_) => store.view().revision,
         };
-        if self.tasks.get(&member).is_some_and(|(id, _)| *id == request_id) {
+        if self.tasks.get(&member).is_some_and(|hash| hash.request_id == request_id) {
             return HashState::Pending;
         }
         match HashTask::new(&store.view(), revision.0) {
             Ok(task) => {
-                self.tasks.insert(member, (request_id, task));
+                self.tasks.insert(member, RequestedHash { request_id, share, task });
                 HashState::Pending
             }
             Err(ApiError::FutureRevision) => HashState::Pending,
@@ -336,7 +359,8 @@ impl CorruptionChecker {
         let local_hash = match check.local_hash {
             Some(hash) => hash,
             None => {
-                match self.request_hash(self.local_id, check.request_id, check.subject(), store, hasher) {
+                let (subject, share) = (check.subject(), Task::CorruptionCheck);
+                match self.request_hash(self.local_id, check.request_id, subject, share, store, hasher) {
                     HashState::Ready(hash) => *check.local_hash.insert(hash),
                     HashState::Pending => return None,
                     HashState::Compacted => return Some(Comparison::Inconclusive),

@@ -15,9 +15,10 @@ pub(super) mod corruption_check;
 pub(super) mod scrub;
 mod verification;
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
-use raft::MemberId;
+use raft::{LogIndex, MemberId};
 use storage::disk::{Op, Outcome, Token};
 use storage::pager;
 use storage::sched::{Scheduler, Task};
@@ -44,6 +45,9 @@ pub struct Integrity {
     hasher: CompactionHasher,
     checker: CorruptionChecker,
     verification: Verification,
+    /// The ID and the index of each unverified peer's last request, until this member is verified itself and has
+    /// applied that index. The peer would repeat its request only after a heartbeat interval.
+    held_requests: BTreeMap<MemberId, (u64, LogIndex)>,
     scrubber: Scrubber,
 }
 
@@ -54,6 +58,7 @@ impl Integrity {
             hasher: CompactionHasher::new(config),
             checker: CorruptionChecker::new(config, nonce),
             verification: Verification::default(),
+            held_requests: BTreeMap::new(),
             scrubber: Scrubber::new(config, now),
         }
     }
@@ -137,7 +142,7 @@ impl Integrity {
         snapshots: &SnapshotSender,
         writes: &mut Writes,
     ) -> Result<(), Fatal> {
-        let Integrity { hasher, checker, verification, scrubber } = self;
+        let Integrity { hasher, checker, verification, scrubber, .. } = self;
         let SharedState { raft, scheduler, store, loader, events, outbox, .. } = shared;
         scrubber.poll(now, scheduler, store, is_checkpointing);
         checker.advance_hash(scheduler, store, loader, outbox)?;
@@ -154,10 +159,24 @@ impl Integrity {
                 members.into_iter().for_each(|member| raise_alarm(now, member, shared, writes));
             }
         }
-        if verification.is_verified() || shared.raft.is_recovering() || checker.is_checking() {
-            return Ok(());
+        if !verification.is_verified() && !shared.raft.is_recovering() && !checker.is_checking() {
+            verification
+                .advance(now, Verifier { shared, checker, hasher, liveness: peers.liveness(), snapshots })?;
         }
-        verification.advance(now, Verifier { shared, checker, hasher, liveness: peers.liveness(), snapshots })
+        self.release_requests(shared);
+        Ok(())
+    }
+
+    /// Passes the held requests on to the checker, as far as this member can respond to them now.
+    fn release_requests(&mut self, shared: &mut SharedState) {
+        if self.held_requests.is_empty() || !self.verification.is_verified() {
+            return;
+        }
+        let published = LogIndex(shared.applies.published().index);
+        for (from, (id, index)) in self.held_requests.extract_if(.., |_, (_, index)| *index <= published) {
+            let subject = HashOf::AfterIndex(index);
+            self.checker.on_request(from, id, subject, &shared.store, &self.hasher, &mut shared.outbox);
+        }
     }
 
     /// Handles a peer's request for a hash, or its response to this member's request.
@@ -168,15 +187,20 @@ impl Integrity {
         body: HashBody,
         shared: &mut SharedState,
     ) {
-        let Integrity { hasher, checker, verification, .. } = self;
+        let Integrity { hasher, checker, verification, held_requests, .. } = self;
+        // A leader does not wait for an unverified follower, whose later hash would therefore be wasted.
+        if let HashBody::Request(HashOf::AfterIndex(index)) = body
+            && (verification.is_verified() || shared.raft.is_leader())
+        {
+            held_requests.insert(from, (request_id, index));
+        }
         match body {
             // An unverified store replaces itself if it differs, so its hash must not raise an alarm or stop
             // a peer that is starting.
             HashBody::Request(_) if !verification.is_verified() => {
                 shared.outbox.send_hash(from, request_id, HashBody::Unverified);
             }
-            // The peer repeats its request until this member has applied the index.
-            HashBody::Request(HashOf::AfterIndex(index)) if shared.applies.published().index < index.0 => {}
+            HashBody::Request(HashOf::AfterIndex(_)) => self.release_requests(shared),
             HashBody::Request(subject) => {
                 checker.on_request(from, request_id, subject, &shared.store, hasher, &mut shared.outbox);
             }
@@ -223,7 +247,7 @@ impl Integrity {
     /// Reports to `scheduler` which of the hashes could continue.
     pub(super) fn report_backlog(&self, scheduler: &mut Scheduler) {
         scheduler.set_backlog(Task::CompactionHash, self.hasher.has_work());
-        scheduler.set_backlog(Task::CorruptionCheck, self.checker.has_work());
+        self.checker.report_backlog(scheduler);
     }
 
     /// Returns whether another iteration has something to do that needs neither input nor a grant.

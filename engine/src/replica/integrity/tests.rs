@@ -95,6 +95,39 @@ fn request_for_a_later_index_gets_no_response_yet() {
 }
 
 #[test]
+fn request_that_precedes_the_verification_of_the_leader_need_not_be_repeated() {
+    let now = Clock::new().at(0);
+    let mut member = Member::new(config(), now);
+    let ours = member.hash(now);
+    member.integrity.verify_import();
+    member.receive(2, 7, HashBody::Request(HashOf::AfterIndex(LogIndex(0))));
+    assert_eq!(member.advance(now), Ok(vec![(2, 7, HashBody::Unverified)]));
+
+    member.integrity.on_read(true);
+    for (peer, id, _) in member.advance(now).unwrap() {
+        member.receive(peer, id, HashBody::Unverified);
+    }
+    assert_eq!(member.advance(now), Ok(vec![(2, 7, HashBody::Response(ours))]));
+    assert_eq!(member.advance(now), Ok(Vec::new()));
+}
+
+#[test]
+fn hash_for_an_unverified_peer_is_not_paused_in_favour_of_writes() {
+    let now = Clock::new().at(0);
+    let mut member = Member::new(config(), now);
+    member.receive(2, 1, HashBody::Request(HashOf::Revision(Revision(4))));
+    member.receive(3, 1, HashBody::Request(HashOf::AfterIndex(LogIndex(0))));
+    let Member { integrity, shared, writes } = &mut member;
+    shared.scheduler.begin(now, 1);
+    shared.scheduler.charge(Task::Reclaim, 100_000);
+    shared.scheduler.begin(now, 1);
+    let snapshots = SnapshotSender::new(&shared.config, 1);
+    integrity.advance(now, false, shared, &peers(now, &[2, 3]), &snapshots, writes).unwrap();
+    let sent = take_messages(&mut shared.outbox);
+    assert!(matches!(sent[..], [Message::Hash { to: MemberId(3), .. }]), "{sent:?}");
+}
+
+#[test]
 fn repaired_store_gives_no_hash_until_it_has_matched_that_of_a_peer() {
     let now = Clock::new().at(0);
     for is_equal in [true, false] {

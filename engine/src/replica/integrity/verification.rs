@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use raft::{LogIndex, MemberId, Term};
+use storage::sched::Task;
 use storage::seeded;
 
 use super::compaction_hash::CompactionHasher;
@@ -247,6 +248,7 @@ impl Verifier<'_> {
             self.shared.config.member,
             request_id,
             subject,
+            Task::Verification,
             &self.shared.store,
             self.hasher,
         ) {
