@@ -204,11 +204,13 @@ impl Rows<'_> {
 fn compare_auth(ours: &Auth, theirs: &Auth) -> Result<(), CompareError> {
     check_equal("whether authentication is enabled", ours.enabled, theirs.enabled)?;
     check_equal("the auth revision", ours.revision, theirs.revision)?;
-    let [ours, theirs] = [ours, theirs].map(|auth| BTreeMap::from_iter(auth.rows()));
+    // The first byte of a row's key is its kind, and the rest is the name. The row of the two values above has none.
+    let named_rows =
+        |auth: &Auth| BTreeMap::from_iter(auth.rows().into_iter().filter(|(key, _)| key.len() > 1));
+    let [ours, theirs] = [ours, theirs].map(named_rows);
     match first_difference(&ours, &theirs) {
-        // The first byte of a row's key is its kind, and the rest is the name.
         Some((key, ..)) => {
-            let name = key.get(1..).unwrap_or_default().escape_ascii();
+            let name = key[1..].escape_ascii();
             Err(CompareError::Different(format!("the user or role \"{name}\" differs from etcd's")))
         }
         None => Ok(()),
