@@ -17,6 +17,40 @@ create_cluster_with_etcd() { # VERSION
   done
 }
 
+# Prints the output of the rehearsal that is running on a node.
+rehearsal_log() { # NODE
+  local invocation
+  invocation=$(on "$1" systemctl show --value --property InvocationID kontiki-prepare) &&
+    on "$1" journalctl --output cat "_SYSTEMD_INVOCATION_ID=$invocation"
+}
+
+# Succeeds if the running rehearsal has applied writes to the store that it has built, and has compared them.
+has_compared_writes() { # NODE
+  rehearsal_log "$1" | grep -E 'prepared at entry [0-9]+: applied [1-9][0-9]*, compared [1-9]'
+}
+
+rehearse() { # NODE...
+  local node
+  for node; do follow_guide "$node" Rehearse 1; done
+  for node; do require "rehearsal: $node has compared writes" eventually has_compared_writes "$node"; done
+}
+
+# Succeeds if the rehearsal's service has ended without ever failing, and has left no files.
+rehearsal_has_ended() { # NODE
+  prints inactive on "$1" systemctl show --value --property ActiveState kontiki-prepare &&
+    prints '' on "$1" journalctl --output cat UNIT=kontiki-prepare.service UNIT_RESULT={exit-code,signal,core-dump} &&
+    on "$1" test ! -e /var/lib/etcd/member/prepared
+}
+
+# Call this right after the switch of the nodes, because it reads the log of the newest container.
+check_handover() { # NODE...
+  local node
+  for node; do
+    check "switch: $node has imported the prepared store" newest_container_logged "$node" 'imported the prepared store'
+    check "switch: the rehearsal on $node has ended" eventually rehearsal_has_ended "$node"
+  done
+}
+
 waits_for_quorum() { # NODE
   runs_kontiki "$1" && newest_container_logged "$1" 'waiting for more members to be switched from etcd'
 }

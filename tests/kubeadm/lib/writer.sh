@@ -8,13 +8,16 @@ acknowledged_more_than() { (($(acknowledged_count) > $1)); }
 
 wait_for_ten_writes() { eventually acknowledged_more_than $(($(acknowledged_count) + 9)); }
 
+# Reads the lines of write-configmaps, and prints the longest time between two of them in seconds.
+longest_gap() { awk 'NR > 1 && $2 - previous > gap { gap = $2 - previous } { previous = $2 } END { printf "%.1f", gap }'; }
+
 # Starts the writer, and waits for its first acknowledged write.
 start_writer() {
   on cp1 sed -En 's/.*client-(certificate|key)-data: //p' /etc/kubernetes/admin.conf | base64 --decode |
     write_file hub /var/tmp/admin.pem
   on cp1 cat /etc/kubernetes/pki/ca.crt | write_file hub /var/tmp/ca.pem
   write_file hub "$ACKNOWLEDGED" </dev/null
-  on hub systemd-run --collect --unit writer write-configmaps "written-$SECONDS" "$ACKNOWLEDGED"
+  on hub systemd-run --collect --unit writer write-configmaps api.lab "written-$SECONDS" "$ACKNOWLEDGED"
   eventually acknowledged_more_than 0
 }
 
@@ -28,9 +31,29 @@ no_write_is_lost() {
   eventually kubectl get configmaps -o name
   stored=$(kubectl get configmaps -o name | cut -d/ -f2 | sort)
   lost=$(cut -d' ' -f1 <<<"$acknowledged" | sort | comm -23 - <(echo "$stored"))
-  pause_seconds=$(awk 'NR > 1 { print $2 - previous } { previous = $2 }' <<<"$acknowledged" | sort -n | tail -n 1)
+  pause_seconds=$(longest_gap <<<"$acknowledged")
   say "$(wc -l <<<"$acknowledged") writes were acknowledged, and the longest pause was $pause_seconds s"
   [ -z "$lost" ] || { echo "these $(wc -l <<<"$lost") writes were lost: ${lost//$'\n'/ }"; return 1; }
+}
+
+# Starts a further writer for the API server of each node, which bypasses the load balancer. Call it after start_writer.
+# Each file begins with the current time, so that an API server that does not serve yet has a gap from now on.
+start_node_writers() { # NODE...
+  local node
+  for node; do
+    echo "start $EPOCHREALTIME" | write_file hub "$ACKNOWLEDGED-$node"
+    on hub systemd-run --collect --unit "writer-$node" write-configmaps "$node" "$node-$SECONDS" "$ACKNOWLEDGED-$node"
+  done
+}
+
+# Waits until each API server has acknowledged ten more writes, stops its writer, and reports its longest gap.
+report_gaps() { # NODE...
+  local node
+  for node; do
+    ACKNOWLEDGED=$ACKNOWLEDGED-$node wait_for_ten_writes
+    on hub systemctl stop "writer-$node"
+    say "the longest gap of the API server on $node was $(on hub cat "$ACKNOWLEDGED-$node" | longest_gap) s"
+  done
 }
 
 # watch-configmaps appends the name and the revision of each event to this file on cp1.

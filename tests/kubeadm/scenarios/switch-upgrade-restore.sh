@@ -7,18 +7,32 @@ source "$LAB_REPOSITORY/tests/kubeadm/lib/scenario.sh"
 INITIAL_CLUSTER=cp1=https://${ADDRESS[cp1]}:2380,cp2=https://${ADDRESS[cp2]}:2380,cp3=https://${ADDRESS[cp3]}:2380
 SNAPSHOT=/var/backups/etcd.db
 
-# Switches the cluster, after giving up a first trial.
+# Rehearses, and switches the cluster after giving up a first trial.
 switch_to_kontiki() {
   start_writer
+  rehearse "${NODES[@]}"
+  check "rehearsal: the guide's command removes it" follow_guide cp3 Rehearse 2
+  check "rehearsal: nothing of it remains" eventually rehearsal_has_ended cp3
+  rehearse cp3
+  check "rehearsal: no acknowledged write is lost" no_write_is_lost
+
+  start_writer
   switch_first_node
+  check_handover cp1
   roll_back_node cp1 "$(default_etcd_image "$KUBERNETES_OLD")"
   require "switch: all nodes serve after the rollback" eventually all_serve "${NODES[@]}"
   check "switch: the first member is etcd again" runs_etcd cp1
+  rehearse cp1
   switch_first_node
+  check_handover cp1
   check "switch: the trial has lost no acknowledged write" no_write_is_lost
 
   start_writer
+  # The API server on cp1 has not served since its trial began. Only the part of that gap from here on is counted.
+  start_node_writers "${NODES[@]}"
   switch_other_nodes
+  check_handover cp2 cp3
+  check "switch: every API server accepts writes" report_gaps "${NODES[@]}"
   check "switch: no acknowledged write is lost" no_write_is_lost
 
   start_writer

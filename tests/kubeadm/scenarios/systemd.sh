@@ -1,5 +1,5 @@
-# Follows docs/guides/install.md for the Debian package and for the tarball, and switches from Debian's etcd.service.
-# With both formats, it also runs the backup as a service.
+# Follows docs/guides/install.md for the Debian package and for the tarball, and switches from Debian's etcd.service
+# after a rehearsal. With both formats, it also runs the backup as a service.
 source "$LAB_REPOSITORY/tests/kubeadm/lib/scenario.sh"
 
 etcdctl() { on "$1" etcdctl --dial-timeout 60s --command-timeout 60s "${@:2}"; }
@@ -92,6 +92,10 @@ check_backup cp2 tarball
 # Prints the commands that the service has logged when it refused to start.
 advice() { on "$1" journalctl --unit kontiki --output cat | sed -n '/^ *systemctl stop kontiki/,/systemctl enable/p'; }
 has_advice() { [[ $(advice "$1") == *"systemctl enable"* ]]; }
+has_logged() { [[ $(on "$1" journalctl --unit kontiki --output cat) == *"$2"* ]]; }
+
+follow_migration_guide() { GUIDE=migrate-from-etcd.md follow_guide "$@"; }
+writes_and_has_compared() { etcdctl "$1" put rehearsed 1 && has_compared_writes "$1"; }
 
 start_node cp3
 echo ETCD_NAME=old-name | write_file cp3 /etc/default/etcd
@@ -100,6 +104,8 @@ etcdctl cp3 put b 2
 install_package cp3
 check "switch: the running etcd passes the check" eventually shell_on cp3 \
   'runuser -u etcd -- env ETCD_NAME=old-name ETCD_DATA_DIR=/var/lib/etcd/default kontiki migrate check'
+require "switch: the guide's command starts the rehearsal" follow_migration_guide cp3 Rehearse
+require "switch: the rehearsal compares a write" eventually writes_and_has_compared cp3
 on cp3 systemctl stop etcd
 on cp3 systemctl start --no-block kontiki
 require "switch: the service refuses to start beside etcd's data" eventually has_advice cp3
@@ -109,6 +115,9 @@ commands=$(advice cp3)
 require "switch: the commands in its message succeed" shell_on cp3 "$(sed '/systemctl enable/q' <<<"$commands")"
 check "switch: etcd has stopped" has_no_process cp3 etcd
 check "switch: Kontiki serves the key that etcd.service stored" eventually has_value cp3 b 2
+check "switch: Kontiki has imported the prepared store" has_logged cp3 'imported the prepared store'
+check "switch: the rehearsal has ended" eventually prints inactive \
+  on cp3 systemctl show --value --property ActiveState kontiki-prepare
 check "switch: Kontiki has etcd's settings" on cp3 grep -qx ETCD_NAME=old-name /etc/default/kontiki
 check "switch: purging etcd's package keeps the data" shell_on cp3 \
   'dpkg --purge etcd-server && test -e /var/lib/kontiki/data/member/identity'
