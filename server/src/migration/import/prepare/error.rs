@@ -49,7 +49,8 @@ pub enum PrepareError {
     },
     /// The folder is no longer at its path.
     #[error(
-        "{0} has been moved or deleted, so the command has stopped. Start it again on the member's directory"
+        "{0} has been moved or deleted, so the command has stopped. If you have moved the data directory in order to \
+         switch, go on: the switch finds the store there. Otherwise start the command again"
     )]
     Moved(PathBuf),
     /// The command was stopped before it had done what it was asked for.
