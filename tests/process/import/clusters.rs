@@ -63,7 +63,7 @@ fn forced_start_beside_a_working_etcd_cluster_imports_nothing(etcd: &Binary) -> 
 }
 
 /// Runs `scenario` on a new cluster of three etcd members. The data and logs of a failure are kept.
-fn run(etcd: &Binary, scenario: fn(&mut Switch) -> Result<()>) -> Result<()> {
+pub(super) fn run(etcd: &Binary, scenario: fn(&mut Switch) -> Result<()>) -> Result<()> {
     let (etcd, subject) = (etcd.clone().with_flags(&FLAGS), subject::kontiki()?.with_flags(&FLAGS));
     let scratch = Scratch::new("import-cluster")?;
     let cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), 3)?;
@@ -71,10 +71,10 @@ fn run(etcd: &Binary, scenario: fn(&mut Switch) -> Result<()>) -> Result<()> {
     Ok(())
 }
 
-struct Switch {
-    cluster: Cluster,
-    etcd: Binary,
-    subject: Binary,
+pub(super) struct Switch {
+    pub(super) cluster: Cluster,
+    pub(super) etcd: Binary,
+    pub(super) subject: Binary,
 }
 
 impl Switch {
@@ -173,7 +173,7 @@ impl Switch {
         wait_for_writes("after the switch")
     }
 
-    fn connect(&self, index: usize) -> Result<Client> {
+    pub(super) fn connect(&self, index: usize) -> Result<Client> {
         state::connect(self.cluster.clients()[index])
     }
 
@@ -191,7 +191,7 @@ impl Switch {
     }
 
     /// Starts Kontiki on the members `indexes`, and waits until they are ready.
-    fn start_subject(&mut self, indexes: &[usize]) -> Result<()> {
+    pub(super) fn start_subject(&mut self, indexes: &[usize]) -> Result<()> {
         self.cluster.use_binary(self.subject.clone());
         indexes.iter().try_for_each(|&index| self.cluster.launch(index))?;
         Ok(indexes.iter().try_for_each(|&index| self.cluster.wait_ready(index))?)
@@ -199,7 +199,7 @@ impl Switch {
 
     /// Checks that the members `indexes` have every acknowledged write and the same state, and that none of
     /// them had to be repaired for that.
-    fn check_members_agree(&mut self, indexes: &[usize], calls: &[Call]) -> Result<()> {
+    pub(super) fn check_members_agree(&mut self, indexes: &[usize], calls: &[Call]) -> Result<()> {
         let mut states = Vec::new();
         for &index in indexes {
             let mut client = self.connect(index)?;

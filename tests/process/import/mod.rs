@@ -3,7 +3,8 @@
 //! Each round loads a single etcd member, stops it, and copies its directory. etcd is then restarted on the
 //! copy and Kontiki on the original. Every acknowledged write must be present, and the two must agree on the
 //! hash, leases, users, roles and members. `clusters` and `switch` import whole clusters, `random` compares
-//! how the two servers apply a log, and `check` runs `kontiki migrate check` beside a running etcd.
+//! how the two servers apply a log, and `check` and `prepare` run those commands of `kontiki migrate` beside a
+//! running etcd.
 
 /// Defines a test of `scenario` for each release of etcd, in a module of the same name. The attributes apply
 /// to the test with etcd 3.7.
@@ -35,6 +36,7 @@ macro_rules! test_each_release {
 
 mod check;
 mod clusters;
+mod prepare;
 mod random;
 mod random_requests;
 mod rollback;

@@ -1,7 +1,8 @@
 //! Checks that etcd and Kontiki apply every entry alike, with random requests.
 //!
 //! One server executes the requests and is killed. The other gets an early state of its store and the whole log
-//! after it, and must arrive at everything that the first one served. `KONTIKI_TEST_SEED` selects the first seed.
+//! after it, or follows that log with `kontiki migrate prepare`, and must arrive at everything that the first one
+//! served. `KONTIKI_TEST_SEED` selects the first seed.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -18,6 +19,7 @@ use kontiki_tests::harness::watch::{Watch, watch_range};
 use kontiki_tests::harness::wire::Request;
 use prost::Message;
 
+use super::prepare::{self, Import};
 use super::random_requests::{OTHER_PASSWORD, Requests, USERS, has_jwts};
 use super::{FLAGS, as_strs, rewind_database, state};
 use crate::subject;
@@ -38,6 +40,21 @@ test_each_release!(
 
 fn many_random_logs_are_imported(etcd: &Binary) -> Result<()> {
     for_seeds(40, |seed| compare_import(etcd, seed))
+}
+
+test_each_release!(random_log_is_prepared);
+
+fn random_log_is_prepared(etcd: &Binary) -> Result<()> {
+    for_seeds(1, |seed| compare_preparation(etcd, seed))
+}
+
+test_each_release!(
+    #[ignore = "prepares with many seeds"]
+    many_random_logs_are_prepared
+);
+
+fn many_random_logs_are_prepared(etcd: &Binary) -> Result<()> {
+    for_seeds(20, |seed| compare_preparation(etcd, seed))
 }
 
 #[test]
@@ -78,6 +95,26 @@ fn compare_import(etcd: &Binary, seed: u64) -> Result<()> {
     check_state(&start(&subject::kontiki()?, site, seed)?, &expected)
 }
 
+/// The store is built before the random requests. Later runs apply and compare some of them, and the switch the rest.
+fn compare_preparation(etcd: &Binary, seed: u64) -> Result<()> {
+    let version = minor_version(etcd)?;
+    let server = start(etcd, Site::new("random-prepare")?, seed)?;
+    wait_for_cluster_version(server.client(), &version)?;
+    let mut requests = Requests::start(server.client(), seed, version != "3.7")?;
+    let flags = [server.site().flags(), flags(server.site(), seed)?].concat();
+    prepare::flush(server.client())?;
+    prepare::run(&flags)?;
+    for _ in 0..4 {
+        requests.run(REQUEST_COUNT / 4)?;
+        let report = prepare::run(&flags)?;
+        ensure!(!report.has_built, "the store was built again: {report:?}");
+    }
+    let (site, expected) = complete_and_kill(server, requests, seed)?;
+    let server = start(&subject::kontiki()?, site, seed)?;
+    Import::Prepared.assert_logged(&server.log());
+    check_state(&server, &expected)
+}
+
 fn compare_rollback(etcd: &Binary, seed: u64) -> Result<()> {
     let kontiki = &subject::kontiki()?;
     let mut server = start(kontiki, Site::new("random-rollback")?, seed)?;
@@ -111,7 +148,7 @@ fn start(binary: &Binary, site: Site, seed: u64) -> Result<Server> {
 
 /// Waits until etcd has stored its minor `version`, which can take a new cluster four seconds. The import treats a
 /// database without one as that of etcd 3.5.
-fn wait_for_cluster_version(address: SocketAddr, version: &str) -> Result<()> {
+pub(super) fn wait_for_cluster_version(address: SocketAddr, version: &str) -> Result<()> {
     let field = format!(r#""etcdcluster":"{version}.0""#);
     let is_stored = || http_get(address, "/version").is_ok_and(|body| body.contains(&field));
     wait_until(HANG_TIMEOUT, is_stored).map(drop).context("etcd has not decided its cluster version")

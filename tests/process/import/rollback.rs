@@ -21,7 +21,7 @@ use crate::file_tree::read_tree;
 use crate::subject;
 
 /// The system calls with which a rollback changes files. A file is always synced after it has been created.
-const FILE_OPERATIONS: [&str; 10] = [
+pub(super) const FILE_OPERATIONS: [&str; 10] = [
     "mkdir",
     "mkdirat",
     "rename",
@@ -138,7 +138,7 @@ fn describe(server: &Server) -> Result<Vec<String>> {
 }
 
 #[track_caller]
-fn assert_exit(exit: &ProcessOutput, code: i32, text: &str) {
+pub(super) fn assert_exit(exit: &ProcessOutput, code: i32, text: &str) {
     assert!(exit.status.code() == Some(code) && exit.output.join("\n").contains(text), "{exit:?}");
 }
 
@@ -146,7 +146,7 @@ fn root_of(site: &Site) -> std::path::PathBuf {
     site.data_dir().with_file_name(".")
 }
 
-fn copy_of(site: &Site) -> Result<Site> {
+pub(super) fn copy_of(site: &Site) -> Result<Site> {
     let copy = Site::new("rollback-copy")?;
     let status =
         Command::new("cp").args(["-a", "--sparse=always"]).args([root_of(site), root_of(&copy)]).status()?;
@@ -155,7 +155,7 @@ fn copy_of(site: &Site) -> Result<Site> {
 }
 
 /// Returns the relative path of everything below `directory`, and whether it is empty.
-fn list_tree(directory: &Path) -> Result<BTreeSet<String>> {
+pub(super) fn list_tree(directory: &Path) -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let (path, name) =
