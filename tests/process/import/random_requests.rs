@@ -51,6 +51,9 @@ pub(super) struct Requests {
     /// The role and the range of each permission that may exist.
     permissions: Vec<(String, Permission)>,
     alarms: Vec<pb::AlarmRequest>,
+    /// The revisions in which a transaction may have deleted a key and put it again. If etcd is compacted at exactly
+    /// such a revision, it drops that put from its database.
+    rewriting_revisions: Vec<i64>,
 }
 
 impl Requests {
@@ -70,6 +73,7 @@ impl Requests {
             logged_in: Vec::new(),
             permissions: Vec::new(),
             alarms: Vec::new(),
+            rewriting_revisions: Vec::new(),
         };
         for name in ROLES.into_iter().chain([SHARED]) {
             requests.require(pb::AuthRoleAddRequest { name: name.into() })?;
@@ -191,6 +195,9 @@ impl Requests {
             Outcome::Reply { .. } => {
                 println!("{user:?}: {call:?}: revision {:?}", outcome.revision());
                 self.on_success(call);
+                if matches!(call, Call::Txn(txn) if has_open_ended_delete(txn)) {
+                    self.rewriting_revisions.extend(outcome.revision());
+                }
             }
             Outcome::Error(status) => {
                 println!("{user:?}: {call:?}: {}", status.message);
@@ -238,6 +245,9 @@ impl Requests {
         match &mut call {
             Call::Put(request) => self.add_lease(request),
             Call::Txn(request) => self.add_leases(request),
+            Call::Compact(request) if self.rewriting_revisions.contains(&request.revision) => {
+                return self.key_operation();
+            }
             // After a compaction at revision 0, etcd answers `HashKV` for the current revision from its cache.
             Call::Compact(request) if request.revision != 0 => {}
             Call::Delete(_) => {}
@@ -378,4 +388,13 @@ fn add_user(name: &str, no_password: bool) -> pb::AuthUserAddRequest {
 
 fn grant_role(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
     pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() }
+}
+
+/// Returns whether `txn` deletes all keys from one on. Only such a range may contain a key that it also puts.
+fn has_open_ended_delete(txn: &pb::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestDeleteRange(delete)) => delete.range_end[..] == [0],
+        Some(Op::RequestTxn(nested)) => has_open_ended_delete(nested),
+        _ => false,
+    })
 }
