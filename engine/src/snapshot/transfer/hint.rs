@@ -12,6 +12,7 @@
 use crate::mvcc::history::record::Record;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::types::{LeaseId, Revision};
+use crate::wire::KeyValue;
 
 /// A version of a key, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +28,11 @@ impl<'a> Hint<'a> {
     /// Creates the hint for a record, which may come from a peer. Returns `None` if the record's revisions or
     /// version are inconsistent.
     pub fn from_record(record: &Record<'a>) -> Option<Hint<'a>> {
-        let fields = record.fields();
+        Hint::from_fields(record, &record.fields())
+    }
+
+    /// Works like [`Hint::from_record`] for a caller that already has the record's `fields`.
+    pub fn from_fields(record: &Record<'_>, fields: &KeyValue<'a>) -> Option<Hint<'a>> {
         let entry = KeyEntry {
             seq: record.seq(),
             modified: record.main(),

@@ -229,7 +229,7 @@ impl KeyImporter {
             self.add(row, prev)?;
             self.flush(run)
         })?;
-        self.seal(true)?;
+        self.seal(true);
         self.history.end();
         self.flush(run)?;
         let mut index = self.builder.build_index()?;
@@ -245,7 +245,7 @@ impl KeyImporter {
         KeyRow { main, sub, is_tombstone, kv }: KeyRow<'_>,
         prev: Option<Seq>,
     ) -> Result<(), Error> {
-        self.seal(main != self.last_main)?;
+        self.seal(main != self.last_main);
         self.last_main = main;
         let change = if is_tombstone {
             Change::Delete
@@ -260,17 +260,18 @@ impl KeyImporter {
         let seq = Seq(self.builder.last().0.0 + 1);
         let jump = self.jumps.push(prev, seq, kv.version);
         record::encode(&mut self.unsealed, seq, jump, &NewRecord { main, sub, prev, key: kv.key, change });
+        let record = Record::trusted(&self.unsealed);
+        self.builder
+            .add(Hint::from_fields(&record, &kv).expect("the row was validated when it was parsed"))?;
+        self.builder.add_part(rows::part_of(&record));
         Ok(())
     }
 
-    /// Passes the held-back record, if any, to the index and the history.
-    fn seal(&mut self, ends_transaction: bool) -> Result<(), Error> {
+    /// Passes the held-back record, if any, to the history.
+    fn seal(&mut self, ends_transaction: bool) {
         if !self.unsealed.is_empty() {
             record::seal(&mut self.unsealed, ends_transaction);
             let record = Record::trusted(&self.unsealed);
-            self.builder
-                .add(Hint::from_record(&record).expect("the row was validated when it was parsed"))?;
-            self.builder.add_part(rows::part_of(&record));
             assert!(
                 self.history.add(&record),
                 "the history rejected record {}, which is indexed",
@@ -278,7 +279,6 @@ impl KeyImporter {
             );
             self.unsealed.clear();
         }
-        Ok(())
     }
 
     /// Writes the history chunks that are complete.
