@@ -135,6 +135,7 @@ impl Raft {
         // campaign would stay under leader stickiness forever.
         self.election_elapsed = self.election_elapsed.saturating_add(1);
         self.tick_failover();
+        self.tick_restart();
         let is_due = self.election_elapsed >= self.election_timeout.saturating_add(self.campaign_delay);
         if is_due && !self.failover.is_supporting() {
             self.campaign();
@@ -405,7 +406,10 @@ impl Raft {
         let vote_of = |id| self.votes.get(&id).copied();
         let mut result = quorum::tally(&self.conf.voters, vote_of);
         seeded!(CountLearnerVote, result = quorum::tally(&self.tracked_members(), vote_of));
+        let lacks_pre_vote =
+            self.needs_all_pre_votes() && self.conf.voters.iter().any(|id| vote_of(*id) != Some(true));
         match (result, self.role) {
+            (VoteResult::Won, Role::PreCandidate) if lacks_pre_vote => {}
             (VoteResult::Won, Role::PreCandidate) => self.become_candidate(false),
             (VoteResult::Won, _) => self.become_leader(),
             (VoteResult::Lost, _) => self.become_follower(self.term, None),

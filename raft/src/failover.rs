@@ -100,10 +100,12 @@ impl Failover {
 }
 
 impl Raft {
-    /// Reports that `peer` is connected again after [`Evidence::Disconnected`].
+    /// Reports that `peer` has connected, which ends [`Evidence::Disconnected`]. A member that has just restarted
+    /// campaigns when all voters have connected.
     pub fn report_connected(&mut self, peer: MemberId) {
         self.failover.disconnected.remove(&peer);
         self.on_connection_changed(peer);
+        self.campaign_after_restart(peer);
     }
 
     /// Reports `evidence` that `peer` no longer leads. It starts no election unless `peer` is this member's leader.
@@ -192,11 +194,13 @@ impl Raft {
     }
 
     /// Starts a pre-vote now, because a quorum that has no leader may just have become reachable. A pre-candidate
-    /// repeats its requests, which were lost if it sent them before that.
+    /// repeats its requests, which were lost if it sent them before that. The caller knows that no earlier leader is
+    /// left, so a majority is enough even if this member has just started.
     ///
     /// The call has no effect without pre-votes, or if this member knows a leader, is stuck, or is taking part in
     /// an election.
     pub fn campaign_if_leaderless(&mut self) {
+        self.restart = None;
         if self.leader.is_none() && self.role != Role::Candidate && self.may_campaign_early() {
             self.campaign();
         }

@@ -133,6 +133,7 @@ mod random;
 mod read_index;
 mod recovery;
 mod replicate;
+mod restart;
 mod restore;
 pub mod seeded;
 mod status;

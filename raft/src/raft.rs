@@ -1,7 +1,7 @@
 //! The [`Raft`] type: its state, constructors, completion callbacks and polled outputs.
 //!
-//! The protocol rules are methods of the same type in `step.rs`, `election.rs`, `failover.rs`, `propose.rs`, `replicate.rs`,
-//! `follower_commit.rs`, `confchange.rs`, `read_index.rs` and `recovery.rs`. A member moves between four roles:
+//! The protocol rules are methods of the same type in `step.rs`, `election.rs`, `failover.rs`, `restart.rs`, `propose.rs`,
+//! `replicate.rs`, `follower_commit.rs`, `confchange.rs`, `read_index.rs` and `recovery.rs`. A member moves between four roles:
 //!
 //! ```text
 //!                times out                 majority would vote           majority votes
@@ -30,6 +30,7 @@ use crate::propose::ForwardSequence;
 use crate::random::Pcg;
 use crate::read_index::{ReadRounds, ReadState};
 use crate::recovery::{RecoveryTarget, TermReports};
+use crate::restart::Restart;
 use crate::restore::{BOOTSTRAP_TERM, RestoreError, Restored, bootstrap_changes};
 use crate::seeded;
 use crate::types::{ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, Term};
@@ -59,6 +60,7 @@ pub struct Raft {
     /// See [`Raft::set_campaign_delay`].
     pub(crate) campaign_delay: u32,
     pub(crate) failover: Failover,
+    pub(crate) restart: Option<Restart>,
     /// Whether an election is waiting for committed membership changes to be applied.
     pub(crate) campaign_deferred: bool,
     /// See [`Raft::has_participated`].
@@ -145,6 +147,7 @@ impl Raft {
             election_timeout: 0,
             campaign_delay: 0,
             failover: Failover::default(),
+            restart: None,
             campaign_deferred: false,
             has_participated: false,
             transfer: None,
@@ -166,6 +169,7 @@ impl Raft {
         };
         raft.sync_peers();
         raft.become_follower(raft.term, None);
+        raft.restart = Restart::of(&raft);
         Ok(raft)
     }
 

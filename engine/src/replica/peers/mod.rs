@@ -247,8 +247,8 @@ impl PeersHandle<'_> {
 
     /// Reports that `member` is connected, whichever of the two has dialled.
     ///
-    /// An imported member starts a pre-vote as soon as it is connected to a quorum. A majority has then left etcd,
-    /// so there is no earlier leader to wait for.
+    /// A member that has restarted starts a pre-vote as soon as it is connected to all voters. For an imported member,
+    /// a quorum is enough. A majority has then left etcd, so there is no earlier leader to wait for.
     pub fn on_connected(&mut self, now: Instant, member: MemberId) {
         self.peers.liveness.on_connected(now, member);
         self.shared.raft.report_connected(member);

@@ -14,6 +14,7 @@ mod membership;
 mod reads;
 mod recovering;
 mod replication;
+mod restart;
 mod safety;
 mod snapshots;
 mod unknown_loss;

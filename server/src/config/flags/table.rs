@@ -131,8 +131,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Time without a heartbeat after which a follower starts an election, in milliseconds. It must \
              be at least five times --heartbeat-interval and at most 50000."),
         define("initial-election-tick-advance", Bool, "true",
-            NoEffect("a single member elects itself immediately, and members of larger clusters wait \
-                      for a full election timeout"),
+            NoEffect("a single member elects itself immediately, and a larger cluster that restarts \
+                      elects a leader as soon as all voters are connected"),
             "Shorten the first election timeout after startup."),
         define("listen-peer-urls", Urls, "http://localhost:2380", Supported,
             "Comma-separated URLs on which to listen for other members."),

@@ -4,17 +4,22 @@
 //! 2. All members stop and get their copies, except for a minority that may keep its disks.
 //! 3. A bare majority starts, and serves.
 //! 4. The *late* members start, while clients write to the majority or while it is idle.
+//! 5. When the cluster is whole again, some followers restart, and then all members do, some of them with old copies.
 //!
 //! The majority must keep its leader and its writes. A late member that has committed entries which the majority never
 //! had must acknowledge none in their place, serve no linearizable read, stop as diverged, and keep its data. Any other
 //! must catch up. The exceptions are the divergences that terms and indexes do not show.
+//!
+//! In step 5, the followers must not depose their leader. The restart of all members must take less than an election
+//! timeout and lose no write, even if only one member has kept its disk.
 
 use std::time::Duration;
 
 use engine::replica::{ReadStart, Replica};
 use raft::{LogIndex, MemberId, Term};
+use storage::disk::FileName;
 
-use super::host::{Directory, READ_CALL, id_of};
+use super::host::{Directory, Host, READ_CALL, id_of};
 use super::known_data::KnownFoundings;
 use super::site::Site;
 use super::{CONVERGENCE_TIME_MAX, has_leader};
@@ -118,7 +123,52 @@ fn run_in(site: &mut Site) -> Result<Vec<Fate>, String> {
         }
     }
     site.require_convergence(None)?;
+    restart_followers(site)?;
+    restart_all(site)?;
     Ok(fates)
+}
+
+/// Restarts between one and all of the followers at once, and checks that the leader stays in office.
+fn restart_followers(site: &mut Site) -> Result<(), String> {
+    let leader = wait_for_leader(site)?;
+    let term = replica(site, leader)?.raft().term();
+    let followers: Vec<usize> = site.shuffled_members().into_iter().filter(|host| *host != leader).collect();
+    for &host in &followers[site.rng.below(followers.len() as u64) as usize..] {
+        site.stop(host);
+    }
+    site.require_convergence(None)?;
+    if replica(site, leader)?.raft().term() != term {
+        return Err(format!("restarted followers have deposed their leader: {}", site.describe()));
+    }
+    Ok(())
+}
+
+/// Restarts all members at once, after putting between none and all but one of them back to old copies.
+fn restart_all(site: &mut Site) -> Result<(), String> {
+    let ages = [grow_older(site)?, grow_older(site)?];
+    site.serve()?;
+    // A member that starts with this marker sends no snapshots, so the old copies could not catch up with it.
+    let is_marked = |host: &Host| host.directory.disk.content(FileName::UnverifiedRepair).is_some();
+    let until = site.now + CONVERGENCE_TIME_MAX;
+    while site.hosts.iter().any(is_marked) && site.now < until {
+        site.step()?;
+    }
+    let hosts = site.shuffled_members();
+    hosts.iter().for_each(|host| site.stop(*host));
+    for &host in &hosts[..site.rng.below(hosts.len() as u64) as usize] {
+        let age = &ages[site.rng.below(2) as usize];
+        let how = format!("is put back to index {}", age.last_index);
+        site.replace_directory(host, age.directories[host].clone(), &how);
+    }
+    let deadline = site.now + site.config.heartbeat * site.config.raft.election_ticks;
+    site.heal()?;
+    while !hosts.iter().any(|host| has_leader(&site.hosts[*host])) {
+        if site.now >= deadline {
+            return Err(format!("the restarted members wait for a timeout: {}", site.describe()));
+        }
+        site.step()?;
+    }
+    site.require_convergence(None).map(drop)
 }
 
 /// Lets the cluster take writes, sometimes with an election before or after them, and then copies all disks.

@@ -102,7 +102,7 @@ fn connected_quorum_of_imported_members_serves_before_an_election_timeout() {
 }
 
 #[test]
-fn member_that_was_not_imported_waits_for_its_election_timeout() {
+fn quorum_that_was_not_imported_waits_for_its_election_timeout() {
     let mut cluster = stopped_after(&put(b"a", false));
     [1, 2].into_iter().for_each(|id| cluster.start(MemberId(id), OLD).unwrap());
     connect(&mut cluster, &[(1, 2)]);
