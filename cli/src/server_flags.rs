@@ -17,9 +17,12 @@ pub(crate) fn read(flags: Vec<OsString>, command: &str) -> Result<Box<Config>, F
         Loaded::Serve(config) => return Ok(config),
         Loaded::Failed(failure, _) => failure.cause().to_string(),
         // The first line names the flag that was rejected, and the usage follows.
-        Loaded::EarlyExit(exit) if exit.code != 0 => {
-            exit.stderr.lines().next().unwrap_or_default().to_owned()
-        }
+        Loaded::EarlyExit(exit) if exit.code != 0 => match exit.stderr.lines().next().unwrap_or_default() {
+            line if line.contains("not defined") => {
+                format!("{line}; leave it out if etcd 3.6 has removed it")
+            }
+            line => line.to_owned(),
+        },
         Loaded::EarlyExit(_) | Loaded::Help => {
             format!("they do not start a server; see `kontiki help {command}`")
         }

@@ -34,7 +34,8 @@ pub(crate) enum Command {
     /// Run the command on every node, with etcd's flags, ETCD_* variables or --config-file, and with
     /// its proxy variables. It checks the flags, etcd's version, the WAL, the whole database, the quota,
     /// the free space and the file system. It also contacts every member at its peer URL, checks the
-    /// quorum, and warns about HTTP proxies. It changes nothing and takes no lock.
+    /// quorum, and warns about HTTP proxies. It fails if a rehearsal has found a difference. It changes
+    /// nothing and takes no lock.
     ///
     /// The exit status is 1 if a check fails, and otherwise 3 if one could not be made.
     #[command(verbatim_doc_comment, after_help = check::EXAMPLES)]

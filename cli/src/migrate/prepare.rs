@@ -34,10 +34,11 @@ const EARLY_PERIOD: Duration = Duration::from_secs(60);
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 const LIMITS: &str = "\
-A rehearsal shows that Kontiki reads this member's files, and applies its writes as etcd does. It does not show how
-Kontiki serves clients: their latency, watches, TLS and logins, the expiry of leases, or the replication between
-members. The memory is that of this command, and a server needs more for its clients. Before the switch, run
-`kontiki migrate check` with the same flags.";
+A rehearsal shows that Kontiki reads this member's files, and applies its writes as etcd does. Only
+the writes since the build count, so let --follow run through a typical day. It does not show how
+Kontiki serves clients: their latency, watches, TLS and logins, the expiry of leases, or the
+replication between members. The memory is that of this command, and a server needs more for its
+clients. Before the switch, run `kontiki migrate check` with the same flags.";
 
 #[derive(Debug, Args)]
 pub(crate) struct PrepareArgs {
@@ -46,7 +47,7 @@ pub(crate) struct PrepareArgs {
     follow: bool,
 
     /// Stop a running preparation, and remove all its files
-    #[arg(long)]
+    #[arg(long, conflicts_with = "follow")]
     remove: bool,
 
     /// The flags with which etcd is running
@@ -201,7 +202,7 @@ fn describe(report: &RehearsalReport) -> String {
         "Member {member_id:x} is prepared at entry {index}, revision {revision}.\n\
          Applied   {} of etcd's log since the store was built\n\
          Compared  {} of keys, and the revision, leases, users, alarms and members, with no difference\n\
-         Lag       {}\n\
+         Lag       {} behind this member's WAL\n\
          Store     {}; etcd's database has {}, and {quota}\n\
          Memory    {}\n\
          {warning}\n\

@@ -184,6 +184,17 @@ impl PassiveFollower {
         Ok(has_worked || self.replica.has_more_work())
     }
 
+    /// Frees all that the compactions have made obsolete, which [`PassiveFollower::maintain`] does only gradually.
+    ///
+    /// # Errors
+    ///
+    /// See [`PassiveFollower::maintain`].
+    pub fn reclaim(&mut self, disk: &mut dyn Disk, clock: &dyn Fn() -> Instant) -> Result<(), Fatal> {
+        let compacted = self.replica.store().published_state().compacted;
+        self.replica.retention_mut().expedite_reclaim(compacted);
+        self.run_until(disk, clock, |replica| replica.store().is_reclaimed(compacted))
+    }
+
     /// Verifies the checksums of the whole store, with a pass of the scrub that does not wait for its timers. `on_progress`
     /// is called with the part that is done, from 0 to 1000.
     ///

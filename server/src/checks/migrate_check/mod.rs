@@ -72,6 +72,13 @@ pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
         );
         report(CheckResult::failed("Manager", detail));
     }
+    if let Some(difference) = crate::migration::import::recorded_difference(&config.data_dir) {
+        let detail = format!(
+            "the prepared store differs from etcd's database: {difference}; run `kontiki migrate prepare` with these \
+             flags for advice"
+        );
+        report(CheckResult::failed("Rehearsal", detail));
+    }
     let preview = check_data(config, report);
     let summary = preview.as_ref().and_then(|preview| check_rows(config, preview, report));
     let responses = preview.as_ref().map(|preview| members::check(config, preview, summary, log, report));

@@ -45,7 +45,8 @@ pub(super) use self::entry::{MEMBERSHIP_CHANGE, REQUEST};
 pub use self::error::ImportError;
 use self::prepare::{CaughtUp, PreparedDir};
 pub use self::prepare::{
-    PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, Unfit, remove_preparation,
+    PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, Unfit, recorded_difference,
+    remove_preparation,
 };
 pub use self::preview::{DatabaseSummary, ImportPreview};
 pub use self::quota::QuotaUsage;
@@ -133,15 +134,10 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
     };
     let prepared = PreparedDir::claim(&paths.member).inspect_err(|error| warn(error)).unwrap_or(None);
     if let Some(dir) = &prepared {
-        match prepare::catch_up(dir, paths, limits) {
-            Ok(store) => {
-                // Another import would need as much of the quota.
-                check_quota(store.store_bytes, limits)?;
-                match adopt(paths, dir, &store, wait, log) {
-                    Ok(()) => return Ok(prepared.map_or(Ok(()), PreparedDir::discard)?),
-                    Err(error) => warn(&error),
-                }
-            }
+        match prepare::catch_up(dir, paths, limits).map(|store| adopt(paths, dir, &store, limits, wait, log))
+        {
+            Ok(Ok(())) => return Ok(prepared.map_or(Ok(()), PreparedDir::discard)?),
+            Ok(Err(error)) => warn(&error),
             Err(error) => warn(&error),
         }
     }
@@ -153,9 +149,12 @@ fn adopt(
     paths: &Paths,
     dir: &PreparedDir,
     store: &CaughtUp,
+    limits: ApplyLimits,
     wait: Duration,
     log: &Logger,
 ) -> Result<(), ImportError> {
+    // The store may still hold compacted versions, which a full import leaves out.
+    check_quota(store.store_bytes, limits)?;
     store.warnings.iter().for_each(|warning| log.warn(warning, &[]));
     let _wal_lock = clear_for_import(paths, wait)?;
     check_import_space(paths, store.log.entries.iter().map(|entry| entry.data.len() as u64).sum(), 0)?;

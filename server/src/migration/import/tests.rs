@@ -365,7 +365,7 @@ impl EtcdDir {
         self.import_within(None)
     }
 
-    fn import_within(&self, quota_bytes: Option<u64>) -> Result<(), ImportError> {
+    pub(super) fn import_within(&self, quota_bytes: Option<u64>) -> Result<(), ImportError> {
         let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
         import(self.0.path(), None, ApplyLimits { quota_bytes, ..LIMITS }, Duration::ZERO, &log)
     }

@@ -12,7 +12,7 @@ use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use super::{Import, Voter, flush, folder, try_run};
 use crate::file_tree::read_tree;
 use crate::import::rollback::assert_exit;
-use crate::import::{etcd_tool, rewind_database, run_tool, save_snapshot};
+use crate::import::{as_strs, etcd_tool, rewind_database, run_tool, save_snapshot};
 use crate::subject;
 
 /// The reason for a preparation of another log.
@@ -199,7 +199,9 @@ fn difference_disqualifies_the_preparation_until_it_is_removed() -> Result<()> {
     let before = read_tree(&voter.folder())?;
     assert!(before.contains_key("difference"), "{:?}", before.keys());
     flush(voter.address())?;
-    assert_exit(&try_run(&flags, &[])?, 1, "differs");
+    assert_exit(&try_run(&flags, &[])?, 1, "That run had another --election-timeout");
+    let check = [&["migrate", "check"], &as_strs(&flags)[..]].concat();
+    assert_exit(&subject::kontiki()?.run(&check, HANG_TIMEOUT)?, 1, "FAILED   Rehearsal");
     let voter = voter.switch(Import::Fallback)?;
     let mut after = read_tree(&voter.folder())?;
     after.remove("stop");

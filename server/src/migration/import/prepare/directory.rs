@@ -81,11 +81,7 @@ impl PreparedDir {
 
     /// Returns the description of the difference that has disqualified the store, if there is one.
     pub(super) fn difference(&self) -> Option<String> {
-        match fs::read(self.path.join(DIFFERENCE)) {
-            Ok(text) => Some(String::from_utf8_lossy(&text).trim_end().to_owned()),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => Some(format!("its description cannot be read: {error}")),
-        }
+        read_difference(&self.path)
     }
 
     /// Durably disqualifies the store.
@@ -125,6 +121,19 @@ impl PreparedDir {
         }
         deletion::remove_directory(&self.path, evidence)
             .map_err(|error| DataDirError::Io(self.path, "remove", error))
+    }
+}
+
+/// Works like [`PreparedDir::difference`] for the folder in `member`, without its lock.
+pub(super) fn difference_in(member: &Path) -> Option<String> {
+    read_difference(&member.join(PREPARED))
+}
+
+fn read_difference(folder: &Path) -> Option<String> {
+    match fs::read(folder.join(DIFFERENCE)) {
+        Ok(text) => Some(String::from_utf8_lossy(&text).trim_end().to_owned()),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) => Some(format!("its description cannot be read: {error}")),
     }
 }
 

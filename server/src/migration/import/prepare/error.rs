@@ -13,24 +13,37 @@ pub enum PrepareError {
     Import(#[from] ImportError),
     /// The data directory has no member that etcd could start.
     #[error(
-        "{0} holds no member of etcd, so there is nothing to prepare. Check --data-dir. If the member has been switched \
-         already, `kontiki migrate prepare --remove` removes what is left of its preparation"
+        "{0} holds no member of etcd, so there is nothing to prepare. If the member has been switched already, nothing \
+         is left to do. Otherwise give this command etcd's flags and ETCD_* variables"
     )]
     NoEtcdMember(PathBuf),
+    /// The data directory does not exist.
+    #[error("{0} does not exist. Give this command the member's --data-dir")]
+    NoDataDir(PathBuf),
+    /// This process may not read the member's directory.
+    #[error("cannot read {0}: permission denied. Run the command as root, or as etcd's user")]
+    NoAccess(PathBuf),
     /// Another process holds the lock of the folder.
     #[error("{0} is in use by another `kontiki migrate prepare`. Stop that process first")]
     InUse(PathBuf),
     /// The member's place in its cluster is not settled yet.
     #[error("the etcd member has not had a leader yet. Start etcd, wait until it is healthy, and try again")]
     NoLeaderYet,
-    /// The store in the folder has the difference that the text describes.
+    /// The store in this data directory has the difference that the text describes.
     #[error(
-        "the prepared store differs from etcd's database: {1}.\nFirst check that this command has etcd's flags, above all \
-         --election-timeout, --heartbeat-interval and --max-learners. If it has, do not switch this cluster, and report \
-         the difference. The files in {0} are kept for that, and hold your keys. A switch does not use them, and \
-         `kontiki migrate prepare --remove` removes them"
+        "the prepared store differs from etcd's database: {1}.\nIf this command lacks etcd's --election-timeout, \
+         --heartbeat-interval or --max-learners, run `kontiki migrate prepare --remove --data-dir {0}`, and start again \
+         with them. Otherwise do not switch this cluster, and report the difference. The files in {0}/member/prepared are \
+         kept for that, and hold your keys. A switch does not use them"
     )]
     Different(PathBuf, String),
+    /// As [`PrepareError::Different`], but the run that has found the difference had other settings.
+    #[error(
+        "an earlier run has found that the prepared store differs from etcd's database: {1}.\nThat run had another \
+         --election-timeout, --heartbeat-interval or --max-learners. If this one has etcd's, run `kontiki migrate prepare \
+         --remove --data-dir {0}`, and start again. Otherwise do not switch this cluster, and report the difference"
+    )]
+    DifferentWithOtherFlags(PathBuf, String),
     /// The files have been removed, or were not created, because etcd may need the space.
     #[error(
         "only {} MiB are free in {}, but the preparation needs {} MiB there, so that etcd does not run out of space. Its \

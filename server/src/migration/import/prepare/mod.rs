@@ -24,7 +24,9 @@ mod tail;
 
 pub(super) use directory::PreparedDir;
 pub use error::{PrepareError, Unfit};
-pub use rehearsal::{Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, remove_preparation};
+pub use rehearsal::{
+    Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, recorded_difference, remove_preparation,
+};
 pub(super) use switch::{CaughtUp, catch_up};
 
 #[cfg(test)]

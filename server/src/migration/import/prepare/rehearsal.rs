@@ -4,15 +4,16 @@
 //! database, and compares the two. The store is built whenever it cannot be continued.
 
 use std::cell::{Cell, RefCell};
+use std::io::ErrorKind;
 use std::path::Path;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use engine::types::MemberId;
 use storage::deletion::Evidence;
 use storage::wal::EntryId;
 
-use super::directory::PreparedDir;
+use super::directory::{self, PreparedDir};
 use super::error::{CatchUpError, PrepareError, Unfit};
 use super::pacer::{CHECK_INTERVAL, Interruption, Pacer};
 use super::record::Record;
@@ -20,7 +21,6 @@ use super::store::{self, PreparedStore};
 use super::tail::WalTail;
 use crate::datadir::{DataDirError, member_dir};
 use crate::migration::handover::Paths;
-use crate::migration::import::ambiguity;
 use crate::migration::import::entry::ApplyLimits;
 use crate::migration::import::error::ImportError;
 use crate::migration::import::preview::confirm;
@@ -158,13 +158,32 @@ impl From<DataDirError> for Stop {
 ///
 /// # Errors
 ///
-/// Fails if the rehearsal does not stop, or if a file cannot be removed.
+/// Fails if `data_dir` is missing or cannot be read, if the rehearsal does not stop, or if a file cannot be removed.
 pub fn remove_preparation(data_dir: &Path) -> Result<bool, PrepareError> {
+    check_access(&member_dir(data_dir))?;
+    if !data_dir.is_dir() {
+        return Err(PrepareError::NoDataDir(data_dir.to_owned()));
+    }
     let Some(dir) = PreparedDir::claim(&member_dir(data_dir)).map_err(explain_lock)? else {
         return Ok(false);
     };
     dir.remove(Evidence::Operator)?;
     Ok(true)
+}
+
+/// Returns the description of the difference that a rehearsal on `data_dir` has found, if it has found one.
+pub fn recorded_difference(data_dir: &Path) -> Option<String> {
+    directory::difference_in(&member_dir(data_dir))
+}
+
+/// Fails if this process may not look into `member`, which would then seem to be empty.
+fn check_access(member: &Path) -> Result<(), PrepareError> {
+    match fs::read_dir(member) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            Err(PrepareError::NoAccess(member.to_owned()))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn explain_lock(error: DataDirError) -> PrepareError {
@@ -183,13 +202,18 @@ impl Rehearsal<'_> {
     /// rehearsal has had to end before the store was prepared.
     pub fn run(&self, on_event: &mut dyn FnMut(RehearsalEvent<'_>)) -> Result<RehearsalEnd, PrepareError> {
         let paths = Paths::new(self.data_dir, self.wal_dir);
+        check_access(&paths.member)?;
         if !paths.is_owned_by_etcd() || !paths.database().exists() {
             return Err(PrepareError::NoEtcdMember(self.data_dir.to_owned()));
         }
         paths.check_snap_is_movable()?;
         let dir = PreparedDir::create(&paths.member).map_err(explain_lock)?;
         if let Some(description) = dir.difference() {
-            return Err(PrepareError::Different(dir.path().to_owned(), description));
+            let data_dir = self.data_dir.to_owned();
+            return Err(match Record::read(&dir, self.limits) {
+                Err(Unfit::OtherSettings) => PrepareError::DifferentWithOtherFlags(data_dir, description),
+                _ => PrepareError::Different(data_dir, description),
+            });
         }
         let pacer = Pacer::new(&dir, &paths, self.is_signalled);
         let mut run = Run {
@@ -323,18 +347,24 @@ impl Run<'_> {
         if self.builds == 0 {
             store.scrub(&mut |permille| (self.on_event)(RehearsalEvent::Verified(permille)))?;
         }
-        let mut rounds = Rounds { store, paths: self.paths, pacer, tail: None, ambiguous: None };
+        let mut rounds = Rounds { store, paths: self.paths, pacer, tail: None };
         let (mut failures, mut written, mut written_at) = (Failures::default(), None, Instant::now());
         for number in 1.. {
             let began_at = Instant::now();
             pacer.begin_job(ROUND_PERCENT);
             let report = match rounds.make_one() {
-                Ok(Some(database_bytes)) => rounds.report(database_bytes, self.settings.limits)?,
+                Ok(Some(database_bytes)) => {
+                    // A single run has no pauses in which to do this.
+                    if !self.settings.follows {
+                        rounds.store.reclaim()?;
+                    }
+                    rounds.report(database_bytes, self.settings.limits)?
+                }
                 failure => {
                     pacer.check()?;
                     // The next round checks again that the WAL is still the same.
                     rounds.tail = None;
-                    self.on_failure(&mut failures, failure.err(), rounds.ambiguous.clone())?;
+                    self.on_failure(&mut failures, failure.err(), &rounds.store)?;
                     self.pause(RETRY_PAUSE, Some(&mut rounds.store))?;
                     continue;
                 }
@@ -365,13 +395,12 @@ impl Run<'_> {
         unreachable!("the rounds are not counted to their end")
     }
 
-    /// Decides whether to try again after a round that has failed, or that could not reach etcd's database. `ambiguous`
-    /// describes an entry that may explain a difference.
+    /// Decides whether to try again after a round that has failed, or that could not reach etcd's database.
     fn on_failure(
         &self,
         failures: &mut Failures,
         error: Option<CatchUpError>,
-        ambiguous: Option<(u64, String)>,
+        store: &PreparedStore<'_>,
     ) -> Result<(), Stop> {
         let has_lasted = |since: &mut Option<Instant>, timeout| {
             since.get_or_insert_with(Instant::now).elapsed() >= timeout
@@ -396,11 +425,9 @@ impl Run<'_> {
                 if failures.differences < CONFIRMATIONS {
                     return Ok(());
                 }
-                if let Some((index, reason)) = ambiguous {
-                    return Err(Unfit::Entry(index, reason).into());
-                }
+                store.check_unambiguous()?;
                 self.dir.record_difference(&description)?;
-                Err(Stop::Failed(PrepareError::Different(self.dir.path().to_owned(), description)))
+                Err(Stop::Failed(PrepareError::Different(self.settings.data_dir.to_owned(), description)))
             }
         }
     }
@@ -437,8 +464,6 @@ struct Rounds<'a> {
     pacer: &'a Pacer<'a>,
     /// The reader of the WAL, if the last round has succeeded.
     tail: Option<WalTail>,
-    /// The first entry since the last successful round that etcd may have applied differently, and the reason.
-    ambiguous: Option<(u64, String)>,
 }
 
 impl Rounds<'_> {
@@ -478,7 +503,6 @@ impl Rounds<'_> {
         tail.log.forget_before(point.start);
         self.store.record.advance(point, follower.replica().store().published_revision());
         self.store.record.compared_versions += versions;
-        self.ambiguous = None;
         self.tail = Some(tail);
         Ok(Some(stored.size_bytes))
     }
@@ -494,12 +518,7 @@ impl Rounds<'_> {
             let committed =
                 if has_target { target.index } else { target.index.min(tail.log.hard_state.commit) };
             let entries = self.store.next_entries(&tail.log, committed)?;
-            if self.ambiguous.is_none() && !entries.is_empty() {
-                let found =
-                    ambiguity::find_in_store(self.store.follower.replica(), &entries, &stored.version());
-                self.ambiguous = found.map(|(index, reason)| (index, reason.to_string()));
-            }
-            self.store.apply(&entries)?;
+            self.store.apply(&entries, stored)?;
             tail.log.forget_data_through(self.store.follower.applied().index);
             if is_identified && has_target && self.store.follower.applied() == target {
                 return Ok(true);

@@ -22,6 +22,7 @@ use super::directory::PreparedDir;
 use super::error::{CatchUpError, Unfit};
 use super::record::Record;
 use crate::datadir::WAL;
+use crate::migration::import::ambiguity;
 use crate::migration::import::entry::{ApplyLimits, Effect};
 use crate::migration::import::error::ImportError;
 use crate::migration::import::source::{DatabaseFile, EtcdMember, StoredState};
@@ -86,6 +87,8 @@ pub(super) struct PreparedStore<'a> {
     pub record: Record,
     disk: PacedDisk<'a>,
     limits: ApplyLimits,
+    /// The first entry since the last successful comparison that etcd may have applied differently, and the reason.
+    ambiguous: Option<(u64, String)>,
 }
 
 impl<'a> PreparedStore<'a> {
@@ -102,7 +105,7 @@ impl<'a> PreparedStore<'a> {
             tempfile::tempfile_in(dir.path()).and_then(|file| mapping::is_coherent(&file)).unwrap_or(false);
         let mapping = may_map.then_some(&open_index as &dyn Fn() -> io::Result<File>);
         let follower = PassiveFollower::open(&mut disk, mapping, Instant::now()).map_err(unusable)?;
-        Ok(PreparedStore { follower, record, disk, limits })
+        Ok(PreparedStore { follower, record, disk, limits, ambiguous: None })
     }
 
     /// Converts the entries of `log` that follow the store, up to the index `last` or the end of the log.
@@ -125,14 +128,24 @@ impl<'a> PreparedStore<'a> {
         entries.iter().map(convert).collect()
     }
 
-    /// Applies the committed `entries`, which [`PreparedStore::next_entries`] has returned.
-    pub(super) fn apply(&mut self, entries: &[Entry]) -> Result<(), Unfit> {
+    /// Applies the committed `entries`, which [`PreparedStore::next_entries`] has returned. `stored` is the state of etcd's
+    /// database.
+    pub(super) fn apply(&mut self, entries: &[Entry], stored: &StoredState) -> Result<(), Unfit> {
+        if self.ambiguous.is_none() && !entries.is_empty() {
+            let found = ambiguity::find_in_store(self.follower.replica(), entries, &stored.version());
+            self.ambiguous = found.map(|(index, reason)| (index, reason.to_string()));
+        }
         self.follower.apply(&mut self.disk, &Instant::now, entries).map_err(unusable)
     }
 
     /// See [`PassiveFollower::maintain`].
     pub(super) fn maintain(&mut self) -> Result<bool, Unfit> {
         self.follower.maintain(&mut self.disk, Instant::now()).map_err(unusable)
+    }
+
+    /// See [`PassiveFollower::reclaim`].
+    pub(super) fn reclaim(&mut self) -> Result<(), Unfit> {
+        self.follower.reclaim(&mut self.disk, &Instant::now).map_err(unusable)
     }
 
     /// See [`PassiveFollower::scrub`].
@@ -165,11 +178,17 @@ impl<'a> PreparedStore<'a> {
             |buffer: &mut [u8], offset: u64| on_io(buffer.len()).and_then(|()| file.read_at(buffer, offset));
         let database = Database::open(&read_at, file.len, true).map_err(|error| file.error(error))?;
         let compared = self.follower.compare(&mut self.disk, &Instant::now, &database, after, is_compacting);
+        self.ambiguous.take_if(|_| compared.is_ok());
         compared.map_err(|error| match error {
             CompareError::Different(description) => CatchUpError::Different(description),
             CompareError::Database(error) => file.error(error).into(),
             CompareError::Store(error) => unusable(error).into(),
         })
+    }
+
+    /// Fails if an ambiguous entry may explain the difference that the last comparison has found.
+    pub(super) fn check_unambiguous(&self) -> Result<(), Unfit> {
+        self.ambiguous.clone().map_or(Ok(()), |(index, reason)| Err(Unfit::Entry(index, reason)))
     }
 
     /// Returns the size in bytes that the store counts against the quota.

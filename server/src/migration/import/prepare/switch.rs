@@ -57,17 +57,18 @@ pub(in crate::migration::import) fn catch_up(
     let log = log.filter(|_| record.compared().index <= applied.index).ok_or(Unfit::Discontinued)?;
     let tail = database.continuation(&stored, &log, &paths.etcd_wal, limits, EtcdState::Stopped)?;
 
-    store.apply(&store.next_entries(&log, applied.index)?)?;
+    store.apply(&store.next_entries(&log, applied.index)?, &stored)?;
     if store.follower.applied() != applied {
         return Err(Unfit::Discontinued.into());
     }
     let after = if database.len <= FULL_COMPARISON_BYTES_MAX { Revision(0) } else { record.revision() };
-    let compared_versions = store.compare(&database, &stored, after).inspect_err(|error| {
-        if let CatchUpError::Different(description) = error {
-            // Without this file, the store is only removed instead of kept.
-            let _ = dir.record_difference(description);
-        }
-    })?;
+    let compared = store.compare(&database, &stored, after);
+    if let Err(CatchUpError::Different(description)) = &compared {
+        store.check_unambiguous()?;
+        // Without this file, the store is only removed instead of kept.
+        let _ = dir.record_difference(description);
+    }
+    let compared_versions = compared?;
 
     // The entries before the checkpoint let a peer catch up that etcd has stopped earlier.
     let checkpoint = store.follower.checkpointed();

@@ -150,6 +150,21 @@ fn every_kind_of_difference_is_reported_and_disqualifies_the_store() {
     }
 }
 
+/// The order of permissions with the same first key depends on the Go release that has built etcd.
+#[test]
+fn difference_after_an_ambiguous_entry_disqualifies_nothing() {
+    let grant = |end: u8| {
+        let permission = message(&[(1, 1)], &[(2, b"m"), (3, &[b'n', end])]);
+        request(1203, &message(&[], &[(1, b"app"), (2, &permission)]))
+    };
+    let with_role = log(5, "v").entry(6, 2, 0, &request(1200, &message(&[], &[(1, b"app")])));
+    let log = (7..=46).fold(with_role, |log, index| log.entry(index, 2, 0, &grant(index as u8)));
+    let dir = EtcdDir::prepared();
+    dir.replace(&database_after(5, "v", &[("meta", "consistent_index", &46_u64.to_be_bytes())]), &log);
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::Entry(..)))));
+    assert!(matches!(&dir.prepare().unwrap().1[..], [reason] if reason.contains("is unknown")));
+}
+
 #[test]
 fn log_that_repeats_the_indexes_and_the_terms_does_not_continue_the_store() {
     let dir = EtcdDir::prepared();
@@ -196,6 +211,25 @@ fn damaged_store_is_built_again() {
     assert!(matches!(&builds[..], [reason] if reason.contains("unusable")), "{builds:?}");
 }
 
+/// The database has only the last of 100 large versions, because of a compaction.
+#[test]
+fn compacted_versions_do_not_count_against_the_quota() {
+    let value = "v".repeat(100_000);
+    let ((key, last), compact) = (version(100, &value), request(7, &message(&[(1, 100)], &[])));
+    let rows = ["scheduledCompactRev", "finishedCompactRev"].map(|name| ("meta", name, key.as_bytes()));
+    let compacted = database(103, 2, &[rows[0], rows[1], ("key", &key, &last)]);
+    for is_prepared_again in [false, true] {
+        let dir = EtcdDir::new(&database_after(102, &value, &[]), &log(102, &value));
+        dir.prepare().unwrap();
+        dir.replace(&compacted, &log(102, &value).entry(103, 2, 0, &compact).state(2, 103));
+        if is_prepared_again {
+            let (report, builds) = dir.prepare().unwrap();
+            assert!(report.usage.store_bytes < 2 << 20 && builds.is_empty(), "{report:?} {builds:?}");
+        }
+        dir.import_within(Some(4 << 20)).unwrap();
+    }
+}
+
 #[test]
 fn removal_leaves_the_directory_as_it_was() {
     let dir = EtcdDir::new(&database_after(5, "v", &[]), &log(5, "v"));
@@ -204,6 +238,7 @@ fn removal_leaves_the_directory_as_it_was() {
     assert!(remove_preparation(dir.0.path()).unwrap());
     assert!(dir.contents() == before);
     assert!(!remove_preparation(dir.0.path()).unwrap());
+    assert!(matches!(remove_preparation(&dir.0.path().join("other")), Err(PrepareError::NoDataDir(_))));
 }
 
 #[test]
