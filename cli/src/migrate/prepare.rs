@@ -115,10 +115,11 @@ pub(super) fn run(args: PrepareArgs) -> Result<ExitCode, PrepareToolError> {
 }
 
 fn remove_files(data_dir: &Path) -> Result<String, PrepareError> {
-    Ok(match remove_preparation(data_dir)? {
-        true => format!("The preparation in {} has been removed.\n", data_dir.display()),
-        false => format!("{} has no preparation. Nothing was changed.\n", data_dir.display()),
-    })
+    if remove_preparation(data_dir)? {
+        Ok(format!("The preparation in {} has been removed.\n", data_dir.display()))
+    } else {
+        Ok(format!("{} has no preparation. Nothing was changed.\n", data_dir.display()))
+    }
 }
 
 /// Shows the events of a rehearsal.

@@ -307,6 +307,7 @@ impl Run<'_> {
 
     /// Makes the checks of an import, and returns the member with its database pinned between two compactions.
     fn read_source(&mut self) -> Result<EtcdMember, Stop> {
+        let began_at = Instant::now();
         loop {
             let source = confirm(&self.paths.member, || {
                 let source = EtcdMember::read(self.paths, self.settings.limits, EtcdState::Running)?;
@@ -315,7 +316,12 @@ impl Run<'_> {
             })?;
             // The founding of such a member depends on its whole store, and changes with its first leader.
             if !source.has_had_leader() {
-                return Err(Stop::Failed(PrepareError::NoLeaderYet));
+                if began_at.elapsed() >= UNREACHABLE_TIMEOUT {
+                    return Err(Stop::Failed(PrepareError::NoLeaderYet));
+                }
+                // etcd serves before its database has the first entry of a leader.
+                self.pause(RETRY_PAUSE, None)?;
+                continue;
             }
             if !self.is_compacting(&source.database)? {
                 return Ok(source);

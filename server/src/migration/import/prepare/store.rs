@@ -105,7 +105,11 @@ impl<'a> PreparedStore<'a> {
             tempfile::tempfile_in(dir.path()).and_then(|file| mapping::is_coherent(&file)).unwrap_or(false);
         let mapping = may_map.then_some(&open_index as &dyn Fn() -> io::Result<File>);
         let follower = PassiveFollower::open(&mut disk, mapping, Instant::now()).map_err(unusable)?;
-        Ok(PreparedStore { follower, record, disk, limits, ambiguous: None })
+        // It is no longer known whether one of the entries after the last comparison was ambiguous.
+        let next = record.compared().index + 1;
+        let ambiguous =
+            (follower.applied().index >= next).then(|| (next, "an interrupted run has applied it".into()));
+        Ok(PreparedStore { follower, record, disk, limits, ambiguous })
     }
 
     /// Converts the entries of `log` that follow the store, up to the index `last` or the end of the log.

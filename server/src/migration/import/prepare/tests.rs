@@ -166,6 +166,18 @@ fn difference_after_an_ambiguous_entry_disqualifies_nothing() {
 }
 
 #[test]
+fn difference_after_an_interrupted_round_disqualifies_nothing() {
+    let dir = EtcdDir::prepared();
+    let record = fs::read(dir.prepared_path().join(RECORD)).unwrap();
+    dir.replace(&database_after(7, "v", &[]), &log(7, "v"));
+    dir.prepare().unwrap();
+    fs::write(dir.prepared_path().join(RECORD), record).unwrap();
+    let (key, changed) = version(5, "w");
+    dir.replace(&database_after(7, "v", &[("key", &key, &changed)]), &log(7, "v"));
+    assert!(matches!(&dir.prepare().unwrap().1[..], [reason] if reason.contains("an interrupted run")));
+}
+
+#[test]
 fn log_that_repeats_the_indexes_and_the_terms_does_not_continue_the_store() {
     let dir = EtcdDir::prepared();
     dir.replace(&database_after(7, "w", &[]), &log(7, "w"));
