@@ -170,7 +170,7 @@ impl EventDisplay {
             return;
         }
         self.status = Some((self.status.map_or(now, |(first_at, ..)| first_at), now, position));
-        // The rehearsal is useful even if nobody reads its status.
+        // A failure to print the status must not end the rehearsal.
         let _ = print_line(format_args!(
             "{} {}",
             humantime::format_rfc3339_seconds(SystemTime::now()),

@@ -1,4 +1,4 @@
-//! Keeps a store up to date with the committed entries of a log that somebody else owns.
+//! Keeps a store up to date with the committed entries of another program's log.
 //!
 //! `kontiki migrate prepare` uses this to follow the WAL of a running etcd. A [`PassiveFollower`] drives an ordinary
 //! [`Replica`], so the store is applied to, checkpointed and reclaimed exactly as in a member. Two things differ:

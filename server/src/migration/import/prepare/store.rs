@@ -1,7 +1,7 @@
 //! Builds a prepared store, applies etcd's entries to it, and compares it with etcd's database.
 //!
-//! These steps are the same beside a running etcd and in the switch. The callers differ in how they read the WAL, and in what
-//! they make of a failure.
+//! The rehearsal and the switch share these steps. They read the WAL differently, and each handles a failure in its own
+//! way.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
