@@ -166,7 +166,8 @@ damage "$scratch/m1/recovery/plan/snapshot.db" 'marked value'
 restore_is_refused m3 'snapshot.db is damaged'
 mv "$scratch/intact.db" "$scratch/m1/recovery/plan/snapshot.db"
 restore_is_refused m1 'the WAL is missing'
-mkdir "$scratch/m1/data/member/log"
+# The message names this command, which confirms the loss.
+mkdir "$scratch/m1/data/member/before-restore.part"
 restore
 has_keys 28
 
