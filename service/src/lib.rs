@@ -61,7 +61,7 @@ pub use connections::turn::SYSTEM_CALL_BYTES;
 pub use connections::{
     Admission, ConnKind, Connections, Delegation, HttpConnection, LocalCaller, LocalCalls, MemberCall,
 };
-pub use dispatcher::{ConcurrencyCall, Dispatcher};
+pub use dispatcher::{ConcurrencyCall, Dispatcher, holds_handshake};
 pub use error::RpcError;
 pub use ids::{ClientId, ConnId};
 pub use limits::fair_queue::FairQueue;

@@ -4,6 +4,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::client::{Client, expect_ok};
@@ -67,7 +68,16 @@ impl Scene {
             .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     }
 
-    /// Returns a watch on the first member, whose watcher has been created.
+    /// Returns how long the first member takes to answer the HTTP/2 handshake of a client that waits for that, as gRPC does.
+    fn time_handshake(&self) -> Result<Duration> {
+        let (mut stream, began_at) = (self.connect(0, &["h2"]).into_stream(), Instant::now());
+        stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
+        stream.flush()?;
+        stream.read_exact(&mut [0]).context("the handshake is not answered")?;
+        Ok(began_at.elapsed())
+    }
+
+    /// Returns a watch on the first member that does not require a leader, and whose watcher has been created.
     fn watch(&self) -> Result<Watch> {
         let mut watch = Watch::open(self.cluster.clients()[0])?;
         watch.create(watch_key("unused"))?;
@@ -149,8 +159,12 @@ fn follower_with_a_hung_disk_sends_its_clients_elsewhere(binary: &Binary) -> Res
     );
     (0..1000).try_for_each(|_| expect_ok(client.put(b"k", b"v")).map(drop))?;
     // The hung writes of the history for these values must not occupy the threads that handshakes and scrapes need.
+    let served_at = Instant::now();
     write(100)?;
     scene.assert_sheds(watch, "writes to the disk do not complete")?;
+    // A slow host can only make these two times longer.
+    assert!(served_at.elapsed() >= Duration::from_secs(5), "the watch has not been spared");
+    assert!(scene.time_handshake()? >= Duration::from_secs(1), "the handshake has not been held");
     drop(frozen);
     scene.assert_recovers()
 }
@@ -164,7 +178,7 @@ fn frontend_sheds_its_clients_if_the_replica_thread_is_blocked(binary: &Binary) 
     let mut scene = Scene::start(binary, 0)?;
     let (watch, mut client) = (scene.watch()?, scene.client(0)?);
     // The followers report to each other twice per election timeout.
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    std::thread::sleep(Duration::from_secs(1));
     let pid = scene.cluster.members()[0].process().context("the member is running")?.id();
     let hang = Hang::main_thread(pid)?;
     let write = client.put(b"k", b"v")?.expect_err("the write cannot complete");
@@ -185,7 +199,7 @@ fn clients_of_a_blocked_event_loop_are_disconnected(binary: &Binary) -> Result<(
     let (watch, mut http) = (scene.watch()?, scene.connect(0, &["http/1.1"]));
     assert_eq!(http.get("/version")?.0, 200);
     // The followers report to each other twice per election timeout.
-    std::thread::sleep(std::time::Duration::from_secs(2));
+    std::thread::sleep(Duration::from_secs(2));
     let pid = scene.cluster.members()[0].process().context("the member is running")?.id();
     let mut loops = vec![pid];
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {

@@ -175,15 +175,16 @@ async fn serve_stream<H: ConnectionHandler>(
     }
 }
 
-/// Leaves the handshake of a gRPC client unanswered while the member is not ready for it, as etcd does. The
-/// client uses its other endpoints meanwhile. Further input is appended to `head`.
+/// Leaves the handshake of a gRPC client unanswered while the member is [not ready](service::holds_handshake) for it.
+/// A request ends the wait. Further input is appended to `head`.
 async fn hold_handshake(
     handler: &impl ConnectionHandler,
     stream: &mut Stream,
     head: &mut Vec<u8>,
 ) -> io::Result<()> {
     let connections = handler.connections();
-    while connections.holds_handshakes() && awaits_settings(head) {
+    let began_at = Instant::now();
+    while connections.holds_handshake(began_at.elapsed()) && awaits_settings(head) {
         let mut chunk = [0; LINE_LEN_MAX];
         let read = connections.context.runtime.timeout(HOLD_POLL_INTERVAL, stream.receive(&mut chunk));
         match read.await.transpose()? {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
-use engine::replica::view::{ReadStore, StartupPhase, StoreHandle};
+use engine::replica::view::{ReadStore, StoreHandle};
 use net::h2::Reason;
 use service::{ConnId, ConnKind};
 
@@ -108,13 +108,11 @@ impl<S: StoreHandle> Connections<S> {
         Rc::clone(&self.opening)
     }
 
-    /// Returns whether gRPC clients must not see this member yet, because it has not caught up since it started, or has not
-    /// verified the store that it has imported from etcd. A client would send it a share of its calls.
-    pub(super) fn holds_handshakes(&self) -> bool {
+    /// See [`service::holds_handshake`].
+    pub(super) fn holds_handshake(&self, held_for: Duration) -> bool {
         // The event loop releases what the pin takes.
         self.context.wake();
-        let status = self.context.state.borrow_mut().store.pin().status();
-        status.startup != StartupPhase::Serving || status.is_unverified
+        service::holds_handshake(&self.context.state.borrow_mut().store.pin().status(), held_for)
     }
 
     /// See [`Dispatcher::looks_gone`](service::Dispatcher::looks_gone).

@@ -276,7 +276,7 @@ impl OpenCalls {
         {
             return;
         }
-        // A member that still hears its leader has already shed its watches, and can go on renewing leases.
+        // A member that still hears its leader has already shed the watches that require one, and can go on renewing leases.
         if status.leader.is_some() {
             return;
         }

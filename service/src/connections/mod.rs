@@ -103,6 +103,13 @@ impl Connections {
         self.conns.get(conn.0).is_some_and(|connection| connection.is_member)
     }
 
+    /// Returns whether `conn` is a local call that is a step of another call, or that the member makes on its own behalf.
+    pub(crate) fn is_internal_call(&self, conn: ConnId) -> bool {
+        self.conns.get(conn.0).is_some_and(|connection| {
+            connection.is_internal && matches!(connection.server, Transport::Local(..))
+        })
+    }
+
     /// Registers a frontend thread with the replica thread, and returns the ID under which its batches are
     /// exchanged. [`Dispatcher::close`](crate::Dispatcher::close) cancels all of its calls.
     pub fn accept_frontend(&mut self) -> ConnId {

@@ -204,6 +204,14 @@ impl Transport {
         }
     }
 
+    pub(crate) fn has_responded(&self, id: CallHandle) -> bool {
+        match self {
+            Http2(server) => server.has_responded(id),
+            Local(local, _) => local.sent_bytes() > 0,
+            Frontend(frontend) => frontend.has_responded(id),
+        }
+    }
+
     pub(crate) fn poll_cancelled(&mut self) -> Option<CallHandle> {
         match self {
             Http2(server) => server.poll_cancelled(),

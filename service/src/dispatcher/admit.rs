@@ -92,14 +92,17 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Returns whether a stream of `method` must be refused, now that one of its requests has arrived.
+    /// Returns whether the stream `call_key` of `method` must be refused, now that one of its requests has arrived.
     ///
     /// A stream is not refused when it opens. If it ended while grpc-go was repeating it, before the request had been
     /// written again, that library would report a bare `EOF`, on which etcd's client gives up its watches.
     #[inline]
-    pub(super) fn refuses_stream(&self, method: Method, store: &impl ReadStore) -> bool {
+    pub(super) fn refuses_stream(&self, call_key: CallKey, method: Method, store: &impl ReadStore) -> bool {
         if self.shedding.cause().is_none() {
             return self.startup == StartupPhase::Waiting && store.status().startup == StartupPhase::Waiting;
+        }
+        if self.shedding.spares(call_key) {
+            return false;
         }
         // A renewal needs the leader, but no disk.
         method == Method::Watch || self.looks_gone() || self.is_suspended || store.status().leader.is_none()

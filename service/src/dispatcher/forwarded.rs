@@ -119,7 +119,7 @@ impl Dispatcher {
             }
             ForwardedRequest::Message => {
                 frontend.on_message(id, data.len());
-                if self.refuses_stream(Method::LeaseKeepAlive, replica) {
+                if self.refuses_stream(call_key, Method::LeaseKeepAlive, replica) {
                     self.reject(call_key, ApiError::Stuck, server);
                     return Ok(());
                 }

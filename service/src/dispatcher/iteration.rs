@@ -107,7 +107,7 @@ impl Dispatcher {
     pub fn serve_closed(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         replica.scheduler().begin(now, 0);
         self.handle_local_input(now, replica)?;
-        self.shedding.advance(now, replica.status().shedding, &mut self.open);
+        self.shedding.advance(now, replica.status().shedding, self.is_suspended, &mut self.open);
         self.open.balance_memory();
         Ok(())
     }
@@ -251,7 +251,7 @@ impl Dispatcher {
     fn serve_reads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.respond_to_reclaim_waiters(now, store);
         let status = store.status();
-        self.shedding.advance(now, status.shedding, &mut self.open);
+        self.shedding.advance(now, status.shedding, self.is_suspended, &mut self.open);
         if let Some(revision) = status.urgent_compaction {
             self.reads.set_urgent_compaction(now, revision, &mut self.open);
         }

@@ -41,6 +41,7 @@ use crate::calls::unreported::UnreportedRevisions;
 use crate::config::{Config, WallClock};
 use crate::connections::{Connections, Delegation, LocalCaller, MemberCall, ServedConnection, Transport};
 use crate::dispatcher::shedding::Shedding;
+pub use crate::dispatcher::shedding::holds_handshake;
 use crate::error::RpcError;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};

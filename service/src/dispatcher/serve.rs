@@ -174,7 +174,7 @@ impl Dispatcher {
                     self.open.charge(call_key, server);
                 }
                 grpc::Event::Message { call, method, .. }
-                    if self.refuses_stream(route::method_of(method), store) =>
+                    if self.refuses_stream(CallKey { conn, call }, route::method_of(method), store) =>
                 {
                     self.reject(CallKey { conn, call }, ApiError::Stuck, server);
                 }

@@ -10,7 +10,7 @@
 //! | Call | What happens |
 //! |---|---|
 //! | It waits and has had no effect, such as a read or a write that has not been proposed. | Its stream is refused, so gRPC repeats it. |
-//! | `Watch` | It ends with `UNAVAILABLE`, on which clients resume. A new stream ends at its first request. |
+//! | `Watch` | It ends with `UNAVAILABLE`, on which etcd's Go client resumes it. A new stream ends at its first request. |
 //! | `LeaseKeepAlive` | It continues, because renewals need no disk. It ends if one is overdue, like a write. |
 //! | A write that has been proposed | It fails with an unknown outcome unless it completes within [`GRACE_PERIOD`]. |
 //! | A scan or a streamed response | It continues, unless one read from the disk takes longer than that. |
@@ -18,15 +18,23 @@
 //! | `Snapshot` | It continues, because it may be the last copy of this member's data. |
 //! | `Health/Watch` | It reports the change, and stays open. |
 //! | A lock or an election | It fails when its current step does. |
+//!
+//! Many client libraries never reopen a `Watch` or a `LeaseKeepAlive` stream, and etcd keeps both open through a short
+//! fault. For the first [`SPARING_PERIOD`], the table therefore does not apply to a *spared* stream, whose requests are
+//! served or wait. A stream is spared if it has had a response before the shedding began, and does not require a leader.
+//! A client that requires a leader has asked to be told, and resumes.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
+use engine::replica::view::{MemberStatus, StartupPhase};
 use engine::replica::{CallId, StuckCause};
+use net::grpc::Metadata;
 use storage::seeded;
 
 use crate::calls::lifecycle::OpenCalls;
-use crate::calls::table::CallState;
+use crate::calls::table::{CallState, Wait};
 use crate::error::RpcError;
 use crate::forward::Forwarder;
 use crate::ids::CallKey;
@@ -37,6 +45,27 @@ use crate::rpc::StreamAction;
 /// with the help of the others, which takes a few round trips.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
+/// The time from the beginning of the shedding for which streams are spared. It outlasts a pause of a disk or of a link,
+/// and is still shorter than the request timeout, after which etcd fails a renewal.
+const SPARING_PERIOD: Duration = Duration::from_secs(5);
+
+/// The longest time for which a member that sheds its clients leaves an HTTP/2 handshake unanswered. It is half of
+/// the time after which `etcdctl` gives up on a connection.
+const HANDSHAKE_HOLD_MAX: Duration = Duration::from_secs(1);
+
+/// Returns whether a member with `status` must leave the handshake of a gRPC client unanswered, which has waited for
+/// `held_for`. The client uses its other endpoints meanwhile, and counts no failure, so it does not back off.
+///
+/// A member holds a handshake for as long as it has not caught up since it started, or has not verified the store that
+/// it has imported from etcd. While it sheds its clients, it holds each for a short time only, because they must still
+/// be able to ask for its status and its snapshot. That is enough to shift the round robin of grpc-go, which would
+/// otherwise keep choosing this member for the streams that follow its refusals.
+pub fn holds_handshake(status: &MemberStatus, held_for: Duration) -> bool {
+    status.startup != StartupPhase::Serving
+        || status.is_unverified
+        || (status.shedding.is_some() && held_for < HANDSHAKE_HOLD_MAX)
+}
+
 /// Tracks whether the member sheds its clients, as far as the dispatcher of one thread has acted on it.
 #[derive(Debug, Default)]
 pub(crate) struct Shedding {
@@ -45,6 +74,10 @@ pub(crate) struct Shedding {
     passed_at: Option<Instant>,
     /// The waits that existed at that time.
     waits: Vec<CallId>,
+    /// The end of the time for which streams are spared, until it has passed.
+    spared_until: Option<Instant>,
+    /// The [map keys](CallKey::map_key) of those streams.
+    spared: BTreeSet<(u64, u64)>,
 }
 
 impl Shedding {
@@ -60,19 +93,34 @@ impl Shedding {
         self.cause == Some(StuckCause::DiskFull)
     }
 
+    /// Returns whether a stream is spared.
+    pub(crate) fn spares(&self, call_key: CallKey) -> bool {
+        self.spared.contains(&call_key.map_key())
+    }
+
     /// Acts on the current `cause` of the replica. The dispatcher calls this in every iteration, while no
-    /// connection is in use.
+    /// connection is in use. `is_suspended` is whether the store is being replaced.
     #[inline]
-    pub(crate) fn advance(&mut self, now: Instant, cause: Option<StuckCause>, open: &mut OpenCalls) {
-        if cause.is_some() || self.cause.is_some() {
-            self.shed(now, cause, open);
+    pub(crate) fn advance(
+        &mut self,
+        now: Instant,
+        cause: Option<StuckCause>,
+        is_suspended: bool,
+        open: &mut OpenCalls,
+    ) {
+        if cause != self.cause {
+            self.change_cause(now, cause, is_suspended, open);
+        }
+        if let Some(cause) = cause {
+            self.end_overdue_calls(now, cause, open);
         }
     }
 
     /// Ends the forwarded calls of a frontend thread in place of the replica thread, which is blocked. Their outcome
-    /// is unknown. Snapshots continue.
-    pub(crate) fn end_forwarded_calls(&self, open: &mut OpenCalls) {
+    /// is unknown. Snapshots continue, and no stream is spared.
+    pub(crate) fn end_forwarded_calls(&mut self, open: &mut OpenCalls) {
         let Some(cause) = self.cause else { return };
+        self.stop_sparing(cause, open);
         for call_key in open.calls.select(|state| matches!(state, CallState::Forwarded(_))) {
             end_overdue_call(call_key, cause, open);
         }
@@ -81,52 +129,55 @@ impl Shedding {
     }
 
     #[cold]
-    fn shed(&mut self, now: Instant, cause: Option<StuckCause>, open: &mut OpenCalls) {
-        if self.cause != cause {
-            *self = Shedding { cause, ..Shedding::default() };
-            if self.looks_gone() {
-                open.connections.shut_down_grpc(now);
-            }
-            notify_health_watchers(cause.is_none(), open);
-            cause.into_iter().for_each(|cause| end_waiting_calls(cause, self.looks_gone(), open));
+    fn change_cause(
+        &mut self,
+        now: Instant,
+        cause: Option<StuckCause>,
+        is_suspended: bool,
+        open: &mut OpenCalls,
+    ) {
+        let previous = std::mem::replace(self, Shedding { cause, ..Shedding::default() });
+        if self.looks_gone() {
+            open.connections.shut_down_grpc(now);
         }
-        if let Some(cause) = cause
-            && self.passed_at.is_none_or(|at| now.saturating_duration_since(at) >= GRACE_PERIOD)
-        {
-            for id in std::mem::take(&mut self.waits) {
-                // The wait itself stays, because the outcome of a write must still leave the budget for proposals.
-                if let Some(wait) = open.calls.find_wait(id) {
-                    end_overdue_call(wait.call_key(), cause, open);
-                }
+        notify_health_watchers(cause.is_none(), open);
+        let Some(cause) = cause else { return };
+        // Neither a full disk nor an installation that has stalled or is long is a short fault.
+        if !self.looks_gone() && !is_suspended {
+            if previous.cause.is_none() {
+                self.begin_sparing(now, open);
+            } else {
+                self.spared_until = previous.spared_until;
+                self.spared = previous.spared;
             }
-            let timed_out = RpcError::with_cause(ApiError::TimeoutStuck, cause).into();
-            let waiters: Vec<CallKey> = open.calls.awaiting_reclaim().map(|(call_key, _)| call_key).collect();
-            waiters
-                .into_iter()
-                .filter(|_| cause.is_disk())
-                .for_each(|call_key| open.end(call_key, &timed_out));
-            self.waits.extend(open.calls.wait_ids());
-            self.passed_at = Some(now);
+        }
+        self.end_waiting_calls(cause, open);
+    }
+
+    fn begin_sparing(&mut self, now: Instant, open: &mut OpenCalls) {
+        self.spared_until = Some(now + SPARING_PERIOD);
+        let calls = open.calls.select(|_| true).into_iter();
+        self.spared = calls.filter(|call_key| can_spare(*call_key, open)).map(CallKey::map_key).collect();
+    }
+
+    /// Treats the spared streams like all others from now on.
+    fn stop_sparing(&mut self, cause: StuckCause, open: &mut OpenCalls) {
+        self.spared_until = None;
+        for key in std::mem::take(&mut self.spared) {
+            self.end_waiting_call(CallKey::from_map_key(key), cause, open);
         }
     }
-}
 
-fn notify_health_watchers(is_serving: bool, open: &mut OpenCalls) {
-    for call_key in open.calls.select(|state| matches!(state, CallState::HealthWatch(_))) {
-        if let Some(CallState::HealthWatch(watch)) = open.calls.get_mut(call_key)
-            && let Some(message) = watch.update(is_serving)
-        {
-            open.with_call(call_key, |open, server| {
-                open.apply(call_key, StreamAction::Message(message), server)
-            });
+    /// Ends the calls that another member can take over at once.
+    fn end_waiting_calls(&self, cause: StuckCause, open: &mut OpenCalls) {
+        for call_key in open.calls.select(|_| true) {
+            if !self.spares(call_key) {
+                self.end_waiting_call(call_key, cause, open);
+            }
         }
     }
-}
 
-/// Ends the calls that another member can take over at once.
-fn end_waiting_calls(cause: StuckCause, looks_gone: bool, open: &mut OpenCalls) {
-    let stuck = RpcError::with_cause(ApiError::Stuck, cause).into();
-    for call_key in open.calls.select(|_| true) {
+    fn end_waiting_call(&self, call_key: CallKey, cause: StuckCause, open: &mut OpenCalls) {
         match open.calls.get(call_key) {
             Some(
                 CallState::Held(_)
@@ -135,10 +186,10 @@ fn end_waiting_calls(cause: StuckCause, looks_gone: bool, open: &mut OpenCalls) 
                 | CallState::Password(_)
                 | CallState::AwaitingAuth(_),
             ) => _ = open.with_call(call_key, |open, server| open.refuse(call_key, Some(cause), server)),
-            Some(CallState::KeepAlive(_) | CallState::HealthWatch(_)) if !looks_gone => {}
+            Some(CallState::KeepAlive(_) | CallState::HealthWatch(_)) if !self.looks_gone() => {}
             Some(CallState::Watch(_) | CallState::KeepAlive(_) | CallState::HealthWatch(_)) => {
-                seeded!(KeepStreamsWhileShedding, continue);
-                open.cut_short(call_key, &stuck);
+                seeded!(KeepStreamsWhileShedding, return);
+                open.cut_short(call_key, &RpcError::with_cause(ApiError::Stuck, cause).into());
             }
             // The replica thread ends a forwarded call.
             Some(
@@ -149,6 +200,53 @@ fn end_waiting_calls(cause: StuckCause, looks_gone: bool, open: &mut OpenCalls) 
                 | CallState::Forwarded(_),
             )
             | None => {}
+        }
+    }
+
+    /// Ends the calls whose time is up, because they have been spared or have waited for long enough.
+    #[cold]
+    fn end_overdue_calls(&mut self, now: Instant, cause: StuckCause, open: &mut OpenCalls) {
+        if self.spared_until.is_some_and(|until| now >= until) {
+            self.stop_sparing(cause, open);
+        }
+        if self.passed_at.is_some_and(|at| now.saturating_duration_since(at) < GRACE_PERIOD) {
+            return;
+        }
+        for id in std::mem::take(&mut self.waits) {
+            // The wait itself stays, because the outcome of a write must still leave the budget for proposals.
+            if let Some(call_key) = open.calls.find_wait(id).map(Wait::call_key)
+                && !self.spares(call_key)
+            {
+                end_overdue_call(call_key, cause, open);
+            }
+        }
+        let timed_out = RpcError::with_cause(ApiError::TimeoutStuck, cause).into();
+        let waiters: Vec<CallKey> = open.calls.awaiting_reclaim().map(|(call_key, _)| call_key).collect();
+        waiters.into_iter().filter(|_| cause.is_disk()).for_each(|call_key| open.end(call_key, &timed_out));
+        self.waits.extend(open.calls.wait_ids());
+        self.passed_at = Some(now);
+    }
+}
+
+/// Returns whether a call is a client's request stream that has had a response and does not require a leader. The watch
+/// of a `Lock` or `Campaign` call is not, because that call is unary.
+fn can_spare(call_key: CallKey, open: &mut OpenCalls) -> bool {
+    method_of(call_key, open).is_some_and(Method::has_request_stream)
+        && !open.connections.is_internal_call(call_key.conn)
+        && open.connections.server(call_key.conn).is_some_and(|server| {
+            server.has_responded(call_key.call)
+                && !server.metadata(call_key.call).is_some_and(Metadata::requires_leader)
+        })
+}
+
+fn notify_health_watchers(is_serving: bool, open: &mut OpenCalls) {
+    for call_key in open.calls.select(|state| matches!(state, CallState::HealthWatch(_))) {
+        if let Some(CallState::HealthWatch(watch)) = open.calls.get_mut(call_key)
+            && let Some(message) = watch.update(is_serving)
+        {
+            open.with_call(call_key, |open, server| {
+                open.apply(call_key, StreamAction::Message(message), server)
+            });
         }
     }
 }

@@ -26,6 +26,7 @@ struct Call {
     credit_count: u64,
     /// Bytes of the current response message that have not been sent.
     message_left: u64,
+    has_responded: bool,
     wants_writable: bool,
     /// Whether the call is in [`FrontendServer::writable`].
     is_queued: bool,
@@ -90,6 +91,7 @@ impl FrontendServer {
             uncredited_bytes: WITHHELD_BYTES_MAX,
             credit_count: 0,
             message_left: 0,
+            has_responded: false,
             wants_writable: false,
             is_queued: false,
         });
@@ -151,6 +153,7 @@ impl FrontendServer {
         let call = self.calls.get_mut(slot_of(id))?.as_mut().filter(|call| call.id == id)?;
         let len = self.backlog.push_with(id, kind, encode);
         call.uncredited_bytes += len;
+        call.has_responded = true;
         self.sent_bytes += len;
         Some((call, len))
     }
@@ -241,6 +244,10 @@ impl FrontendServer {
 
     pub(crate) fn is_sending_message(&self, id: CallHandle) -> bool {
         self.call(id).is_some_and(|call| call.message_left > 0)
+    }
+
+    pub(crate) fn has_responded(&self, id: CallHandle) -> bool {
+        self.call(id).is_some_and(|call| call.has_responded)
     }
 
     /// Has the frontend thread charge `bytes` to the call's client, or the initial charge if that is more.

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use engine::error::ApiError;
+use engine::replica::view::{MemberStatus, StartupPhase};
 use engine::types::MemberId;
 use net::grpc::{Code, LocalCall, Metadata, Status};
 use net::h2::Reason;
@@ -30,6 +31,7 @@ const TIMED_OUT: &str = "etcdserver: request timed out, because the member is st
                          (writes to the disk do not complete)";
 const REFUSED: Option<StreamEnd> = Some(StreamEnd::Reset(Reason::RefusedStream as u32));
 const REQUIRE_LEADER: &[(&str, &str)] = &[("hasleader", "true")];
+const RENEWAL: pb::LeaseKeepAliveRequest = pb::LeaseKeepAliveRequest { id: 1 };
 const STEP: Duration = Duration::from_millis(100);
 
 /// A cluster of three, with a client of its leader and one of the follower whose disk will hang.
@@ -119,7 +121,11 @@ impl Scene {
 }
 
 fn start_local(node: &mut Node, path: &str, request: &impl Message) -> LocalCall {
-    let caller = LocalCaller::Client(Metadata::default(), None);
+    start_local_with(node, path, Metadata::default(), request)
+}
+
+fn start_local_with(node: &mut Node, path: &str, metadata: Metadata, request: &impl Message) -> LocalCall {
+    let caller = LocalCaller::Client(metadata, None);
     let call = node.dispatcher.connections_mut().call_local(node.now, path, caller).unwrap();
     call.send(request.encode_to_vec());
     node.run_until_idle();
@@ -141,13 +147,45 @@ fn stuck() -> Status {
     Status::new(Code::Unavailable, STUCK)
 }
 
+/// The streams of a client that never reopens them. Each has had a response.
+struct Streams {
+    watch: u32,
+    gateway: LocalCall,
+    renewals: u32,
+}
+
+impl Streams {
+    fn open(scene: &mut Scene) -> Streams {
+        let (client, grant) = (scene.client, pb::LeaseGrantRequest { id: 1, ttl: 60 });
+        scene.cluster.call::<()>(0, scene.writer, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
+        let node = scene.follower();
+        let [watches, renewals] = [WATCH, KEEP_ALIVE].map(|path| node.open_stream(client, path, &[]));
+        node.send_message(client, watches, &watch("a"));
+        node.send_message(client, renewals, &RENEWAL);
+        let mut gateway = start_local(node, WATCH, &watch("a"));
+        assert!(next::<pb::WatchResponse>(&mut gateway).unwrap().unwrap().created);
+        scene.cluster.run_until_idle();
+        let node = scene.follower();
+        assert!(node.messages::<pb::WatchResponse>(client, watches)[0].created);
+        assert_eq!(node.messages::<pb::LeaseKeepAliveResponse>(client, renewals).len(), 1);
+        Streams { watch: watches, gateway, renewals }
+    }
+
+    /// Returns whether the gRPC watch and the renewals are open.
+    fn are_open(&self, scene: &mut Scene) -> [bool; 2] {
+        let client = scene.client;
+        [self.watch, self.renewals].map(|stream| scene.follower().stream(client, stream).end.is_none())
+    }
+}
+
 #[test]
-fn watches_end_with_the_reason() {
+fn watches_that_require_a_leader_end_at_once_with_the_reason() {
     on_both_threads(|mut scene| {
         let (client, node) = (scene.client, scene.follower());
-        let stream = node.open_stream(client, WATCH, &[]);
+        let stream = node.open_stream(client, WATCH, REQUIRE_LEADER);
         node.send_message(client, stream, &watch("a"));
-        let mut gateway = start_local(node, WATCH, &watch("a"));
+        let metadata = Metadata::from_headers(|name| (name == "hasleader").then_some(b"true")).unwrap();
+        let mut gateway = start_local_with(node, WATCH, metadata, &watch("a"));
         assert!(next::<pb::WatchResponse>(&mut gateway).unwrap().unwrap().created);
 
         scene.hang();
@@ -158,6 +196,128 @@ fn watches_end_with_the_reason() {
 
         scene.recover();
         scene.cluster.call::<pb::PutResponse>(1, client, PUT, &put("a", "1")).unwrap();
+    });
+}
+
+#[test]
+fn streams_that_have_had_no_response_are_not_spared() {
+    on_both_threads(|mut scene| {
+        let (client, node) = (scene.client, scene.follower());
+        let [watches, renewals] = [WATCH, KEEP_ALIVE].map(|path| node.open_stream(client, path, &[]));
+        scene.hang();
+        assert_eq!(scene.follower().take_response::<()>(client, watches), Err((14, STUCK.to_owned())));
+        scene.follower().send_message(client, renewals, &RENEWAL);
+        scene.follower().run_until_idle();
+        scene.wait_alone();
+        assert_eq!(scene.follower().stream(client, renewals).status, Some(14));
+    });
+}
+
+#[test]
+fn spared_streams_lose_nothing_in_each_of_several_short_faults() {
+    for breaks_link in [false, true] {
+        on_both_threads(|mut scene| {
+            let (client, mut streams) = (scene.client, Streams::open(&mut scene));
+            for key in ["b", "c"] {
+                scene.hang();
+                if breaks_link {
+                    scene.cluster.broken_link = Some([MemberId(1), MemberId(2)]);
+                }
+                scene.write("a", key);
+                while breaks_link && scene.follower().replica.status().leader.is_some() {
+                    scene.cluster.run_for(STEP);
+                }
+                let node = scene.follower();
+                node.send_message(client, streams.watch, &watch(key));
+                node.send_message(client, streams.renewals, &RENEWAL);
+                scene.cluster.run_for(Duration::from_secs(if breaks_link { 1 } else { 4 }));
+                assert!(scene.is_shedding());
+
+                scene.cluster.broken_link = None;
+                scene.recover();
+                scene.write(key, key);
+                scene.cluster.run_for(Duration::from_secs(6));
+                assert_eq!(streams.are_open(&mut scene), [true, true]);
+                let event =
+                    next::<pb::WatchResponse>(&mut streams.gateway).unwrap().unwrap().events.remove(0);
+                assert_eq!(event.kv.unwrap().value, key);
+            }
+            let node = scene.follower();
+            let responses = node.messages::<pb::WatchResponse>(client, streams.watch);
+            let events = responses.into_iter().flat_map(|response| response.events);
+            let keys: Vec<_> = events.map(|event| event.kv.unwrap().key).collect();
+            assert_eq!(keys, ["a", "b", "a", "c"]);
+            let renewed = node.messages::<pb::LeaseKeepAliveResponse>(client, streams.renewals);
+            assert!(renewed.iter().map(|response| response.ttl).eq([60; 2]), "{renewed:?}");
+        });
+    }
+}
+
+#[test]
+fn spared_streams_end_after_five_seconds_even_if_the_cause_changes() {
+    on_both_threads(|mut scene| {
+        let (client, mut streams) = (scene.client, Streams::open(&mut scene));
+        scene.hang();
+        let first_cause = scene.follower().replica.status().shedding;
+        scene.cluster.broken_link = Some([MemberId(1), MemberId(2)]);
+        scene.follower().block_wal(false);
+        scene.follower().send_message(client, streams.renewals, &RENEWAL);
+        scene.cluster.run_for(Duration::from_millis(4800));
+        let cause = scene.follower().replica.status().shedding;
+        assert!(cause.is_some() && cause != first_cause, "{cause:?}");
+        assert_eq!(streams.are_open(&mut scene), [true, true]);
+        assert_eq!(next::<()>(&mut streams.gateway), None);
+
+        scene.cluster.run_for(Duration::from_millis(800));
+        for stream in [streams.watch, streams.renewals] {
+            assert_eq!(scene.follower().stream(client, stream).status, Some(14));
+        }
+        assert_eq!(next::<()>(&mut streams.gateway).unwrap().unwrap_err().code, Code::Unavailable);
+    });
+}
+
+#[test]
+fn spared_stream_outlasts_the_goaway_frame_of_its_connection() {
+    on_both_threads(|mut scene| {
+        let (client, streams) = (scene.client, Streams::open(&mut scene));
+        scene.hang();
+        let node = scene.follower();
+        let write = node.send(client, PUT, &put("a", "1"));
+        node.run_until_idle();
+        assert!(node.stream(client, write).end == REFUSED && node.expect_goaway(client));
+        scene.recover();
+        scene.cluster.run_for(Duration::from_secs(10));
+        scene.write("a", "2");
+        scene.cluster.run_for(STEP);
+        assert_eq!(streams.are_open(&mut scene), [true, true]);
+        assert_eq!(scene.follower().messages::<pb::WatchResponse>(client, streams.watch)[0].events.len(), 1);
+    });
+}
+
+#[test]
+fn no_stream_is_spared_if_the_shedding_begins_during_an_installation() {
+    on_both_threads(|mut scene| {
+        let (client, streams) = (scene.client, Streams::open(&mut scene));
+        scene.follower().dispatchers().for_each(|dispatcher| dispatcher.suspend());
+        scene.hang();
+        assert_eq!(scene.follower().stream(client, streams.watch).status, Some(14));
+    });
+}
+
+#[test]
+fn handshakes_are_held_for_a_second_and_only_while_the_member_sheds() {
+    on_both_threads(|mut scene| {
+        let holds = |scene: &mut Scene| {
+            let status = scene.follower().replica.status();
+            [0, 999, 1000].map(|millis| service::holds_handshake(&status, Duration::from_millis(millis)))
+        };
+        assert_eq!(holds(&mut scene), [false; 3]);
+        scene.hang();
+        assert_eq!(holds(&mut scene), [true, true, false]);
+        let starting = MemberStatus { startup: StartupPhase::Starting, ..scene.follower().replica.status() };
+        assert!(service::holds_handshake(&starting, Duration::MAX));
+        scene.recover();
+        assert_eq!(holds(&mut scene), [false; 3]);
     });
 }
 

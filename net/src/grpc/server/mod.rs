@@ -604,6 +604,11 @@ impl Server {
         live_call(&self.calls, id).is_some_and(|call| call.message_left > 0)
     }
 
+    /// Returns whether an open call has begun to send a response message.
+    pub fn has_responded(&self, id: CallHandle) -> bool {
+        live_call(&self.calls, id).is_some_and(|call| call.headers_sent)
+    }
+
     /// Returns the timings of a call for the caller to update, or `None` if the call has ended.
     #[inline]
     pub fn timings(&mut self, id: CallHandle) -> Option<&mut CallTimings> {
