@@ -1,7 +1,7 @@
-//! Measures what five kinds of client see when one of three members has a fault, for Kontiki and for etcd.
+//! Measures what six kinds of client see when one of three members has a fault, for Kontiki and for etcd.
 //!
-//! This module schedules the tries and writes the report. `single_try` runs one of them, and `table` and `watches`
-//! check the targets. The faults are in [`kontiki_tests::harness::outage`], and the clients are in
+//! This module schedules the tries and writes the report. `single_try` runs one of them, and `table`, `watches`
+//! and `streams` check the targets. The faults are in [`kontiki_tests::harness::outage`], and the clients are in
 //! `tests/clients/go/outage`.
 //!
 //! Each try runs in a child process with its own namespaces. All clusters have the same addresses, and the
@@ -10,6 +10,7 @@
 mod program;
 mod row;
 mod single_try;
+mod streams;
 mod table;
 mod watches;
 
@@ -31,6 +32,7 @@ use crate::report::{Report, describe_setup};
 use crate::selection::Selection;
 use row::{Client, Column, Contender, LIGHT_INTERVAL, Row};
 use single_try::Outcome;
+use streams::StreamTable;
 use table::Table;
 use watches::{WatchFailure, WatchTable};
 
@@ -49,7 +51,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     interval_ms: u64,
 
-    /// For outages: the time for which a fault is observed. The default is twice the longest gap that the targets allow
+    /// For outages: the time for which a fault is observed, unless the row's name has a duration. The default is twice the
+    /// longest gap that the targets allow
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     fault_seconds: u64,
 
@@ -89,6 +92,7 @@ pub(crate) fn run(
     let jobs = selection.jobs.unwrap_or(1);
     let mut text = introduction(subject, options, jobs)?;
     program::REQUESTS.build()?;
+    program::STREAMS.build()?;
     program::WATCHES.into_iter().try_for_each(GoProgram::build)?;
     let logs = scratch_root().join("outages");
     fs::create_dir_all(&logs)?;
@@ -100,14 +104,16 @@ pub(crate) fn run(
             queue.extend([Contender::Etcd, Contender::Kontiki].map(|contender| (row, contender, number)));
         }
     }
+    let long_rows: Vec<_> = rows.iter().copied().filter(|row| !row.is_short()).collect();
     let mut tables = Client::ALL.map(|client| Table {
         client,
-        rows: rows.clone(),
+        rows: long_rows.clone(),
         interval: client.interval(Duration::from_millis(options.interval_ms)),
         tries: Vec::new(),
     });
     let mut watches =
-        WatchFailure::ALL.map(|failure| WatchTable { failure, rows: rows.clone(), tries: Vec::new() });
+        WatchFailure::ALL.map(|failure| WatchTable { failure, rows: long_rows.clone(), tries: Vec::new() });
+    let mut streams = StreamTable { rows, tries: Vec::new() };
     let (next, (sender, outcomes)) = (AtomicUsize::new(0), mpsc::channel());
     thread::scope(|scope| {
         for job in 0..jobs {
@@ -138,6 +144,9 @@ pub(crate) fn run(
                         println!("    {:26}{cells}", table.failure.title());
                         table.tries.push((row, contender, counts));
                     }
+                    let cells = outcome.streams.map(|loss| format!("{loss:>10}")).concat();
+                    println!("    {:26}{cells}", streams::TITLE);
+                    streams.tries.push((row, contender, outcome.streams));
                 }
                 Err(error) => {
                     text += &format!("The try `{name}` has failed, and is not included.\n\n");
@@ -147,9 +156,9 @@ pub(crate) fn run(
         }
     });
 
-    text += &table::to_markdown(&tables, &watches);
+    text += &table::to_markdown(&tables, &watches, &streams);
     println!("\n{text}");
-    table::all_misses(&tables, &watches).for_each(|miss| report.miss(&miss));
+    table::all_misses(&tables, &watches, &streams).for_each(|miss| report.miss(&miss));
     fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
 }
 
@@ -184,7 +193,7 @@ fn introduction(subject: &Binary, options: &Options, jobs: u32) -> Result<String
          {}\
          | Tries | {} for each row and server, {} at a time |\n\
          | Load | A write of {} bytes and a read every {} ms with all endpoints, and every {} ms from each other \
-         client, during {} s of each fault |\n\n",
+         client, during {} s of each fault that has no duration in its name |\n\n",
         describe_setup(subject)?,
         options.tries,
         jobs,

@@ -20,6 +20,9 @@ pub(super) const WATCHES: [GoProgram; 2] = [
         module_file: "outage/watches/clientv3-3.5.mod",
     },
 ];
+/// The program with the client that never reopens a stream.
+pub(super) const STREAMS: GoProgram =
+    GoProgram { name: "streams", package: "./outage/streams", module_file: "go.mod" };
 
 /// The process of a [`GoProgram`]. It exits by itself after the measurement, or when it finds its input closed.
 #[derive(Debug)]

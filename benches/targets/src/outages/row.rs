@@ -1,7 +1,7 @@
 //! The rows of the benchmark's tables, its clients, and the figures that one try of a row yields.
 
-use std::fmt;
 use std::time::Duration;
+use std::{fmt, iter};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -11,6 +11,10 @@ use kontiki_tests::harness::outage::Fault;
 pub(super) const NEVER: u64 = u64::MAX / 2;
 /// The time between two writes, and between two reads, of every client but [`Client::AllEndpoints`].
 pub(super) const LIGHT_INTERVAL: Duration = Duration::from_millis(200);
+/// The durations of the short faults.
+pub(super) const SHORT_SECONDS: [u64; 2] = [3, 5];
+/// The faults that also have short rows. They interrupt a link or the writes to a disk, and can end at any moment.
+const SHORT_FAULTS: [Fault; 4] = [Fault::HungDisk, Fault::LargePackets, Fault::Partition, Fault::BrokenLink];
 
 /// One of the two servers that are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -24,14 +28,27 @@ pub(super) enum Contender {
 pub(super) struct Row {
     pub(super) fault: Fault,
     pub(super) is_on_leader: bool,
+    /// The duration of a short fault, during which only the client that never reopens a stream runs. The other rows take
+    /// their duration from the command line.
+    pub(super) short_seconds: Option<u64>,
 }
 
 impl Row {
     /// Returns every row, in the order of the report.
     pub(super) fn all() -> Vec<Row> {
-        let on_each_role = |&fault| [true, false].map(|is_on_leader| Row { fault, is_on_leader });
-        let exists = |row: &Row| !(row.fault == Fault::BrokenLink && row.is_on_leader);
-        Fault::value_variants().iter().flat_map(on_each_role).filter(exists).collect()
+        let mut rows = Vec::new();
+        for &fault in Fault::value_variants() {
+            for short_seconds in iter::once(None).chain(SHORT_SECONDS.map(Some)) {
+                rows.extend([true, false].map(|is_on_leader| Row { fault, is_on_leader, short_seconds }));
+            }
+        }
+        rows.retain(|row| !(row.fault == Fault::BrokenLink && row.is_on_leader));
+        rows.retain(|row| !row.is_short() || SHORT_FAULTS.contains(&row.fault));
+        rows
+    }
+
+    pub(super) fn is_short(self) -> bool {
+        self.short_seconds.is_some()
     }
 
     /// Returns the first part of the row's name.
@@ -42,11 +59,13 @@ impl Row {
 
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.fault_name(), if self.is_on_leader { "leader" } else { "follower" })
+        // The duration is in the middle, so that the full name of a row selects no other row.
+        let duration = self.short_seconds.map(|seconds| format!("-{seconds}s")).unwrap_or_default();
+        write!(f, "{}{duration}-{}", self.fault_name(), if self.is_on_leader { "leader" } else { "follower" })
     }
 }
 
-/// A way of reaching the cluster. All clients run in every try, and each has its own table.
+/// A way of reaching the cluster. All clients run in every try of a row that is not short, and each has its own table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Client {
     AllEndpoints,
@@ -152,10 +171,49 @@ impl Figures {
     }
 }
 
+/// The number of tries in which a client has lost something. A median would hide a loss in almost half of them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tally {
+    pub(super) losses: u64,
+    tries: u64,
+}
+
+impl Tally {
+    /// Sums up `values`, which has a 1 or a 0 for each try.
+    pub(super) fn of(values: &[u64]) -> Tally {
+        Tally { losses: values.iter().sum(), tries: values.len() as u64 }
+    }
+
+    /// Returns whether a larger share of the tries has a loss than in `other`. The numbers of tries differ if one has failed.
+    pub(super) fn exceeds(self, other: Tally) -> bool {
+        self.losses * other.tries > other.losses * self.tries
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {}", self.losses, self.tries)
+    }
+}
+
 /// Parses a line that consists of exactly `N` numbers.
 pub(super) fn parse_numbers<const N: usize>(line: &str) -> Result<[u64; N]> {
     let numbers: Option<Vec<u64>> = line.split_whitespace().map(|word| word.parse().ok()).collect();
     numbers
         .and_then(|numbers| numbers.try_into().ok())
         .with_context(|| format!("expected {N} numbers, but got {line:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::selection::Selection;
+
+    #[test]
+    fn full_name_of_a_row_selects_only_that_row() {
+        for row in Row::all() {
+            let selection = Selection { rows: vec![row.to_string()], jobs: None };
+            assert_eq!(selection.filter(Row::all()).unwrap(), [row]);
+        }
+    }
 }

@@ -1,7 +1,8 @@
 //! One try: a new cluster, the clients, one fault and its repair.
 
 use std::path::Path;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::cluster::Cluster;
@@ -13,6 +14,7 @@ use kontiki_tests::harness::server::Binary;
 
 use super::program::{self, RunningProgram};
 use super::row::{Client, Figures, LIGHT_INTERVAL, NEVER, Row, parse_numbers};
+use super::streams::StreamLosses;
 use super::table::GAP_MAX;
 use super::watches::{GROUP_SIZE, WatchCounts, WatchFailure};
 
@@ -21,6 +23,11 @@ const MEMBERS: usize = 3;
 const METRICS_PORT: u16 = 2381;
 /// The time for which a client may try to write after the end of the fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time from the start of a short fault for which the streams are observed. A member that ends them because of the
+/// fault may do so seconds after the repair.
+const SHORT_OBSERVATION: Duration = Duration::from_secs(10);
+/// The time before the end of a short fault at which its effect is verified, so that this does not prolong it.
+const VERIFICATION_TIME: Duration = Duration::from_millis(500);
 
 /// The load that the clients send during a try.
 #[derive(Clone, Copy, Debug)]
@@ -35,16 +42,19 @@ pub(super) struct Load {
 /// Everything that one try yields.
 #[derive(Debug)]
 pub(super) struct Outcome {
-    /// The figures of each of [`Client::ALL`].
+    /// The losses of the client that never reopens a stream.
+    pub(super) streams: StreamLosses,
+    /// The figures of each of [`Client::ALL`], or none if the fault is short.
     pub(super) clients: Vec<Figures>,
-    /// The counts for each of [`WatchFailure::ALL`].
-    pub(super) watches: [WatchCounts; WatchFailure::ALL.len()],
+    /// The counts for each of [`WatchFailure::ALL`], or none if the fault is short.
+    pub(super) watches: Vec<WatchCounts>,
 }
 
 impl Outcome {
     /// Prints the outcome for the parent process.
     pub(super) fn print(&self) {
-        for counts in self.watches {
+        println!("{}", self.streams.map(|loss| loss.to_string()).join(" "));
+        for counts in &self.watches {
             println!("{}", counts.map(|count| count.to_string()).join(" "));
         }
         for figures in &self.clients {
@@ -55,10 +65,11 @@ impl Outcome {
     /// Parses the output of [`Outcome::print`].
     pub(super) fn parse(text: &str) -> Result<Outcome> {
         let mut lines = text.lines();
-        let ended = parse_numbers(lines.next().unwrap_or_default())?;
-        let silent = parse_numbers(lines.next().unwrap_or_default())?;
+        let streams = parse_numbers(lines.next().unwrap_or_default())?;
+        let watches =
+            lines.by_ref().take(WatchFailure::ALL.len()).map(parse_numbers).collect::<Result<_>>()?;
         let clients = lines.map(|line| parse_numbers(line).map(Figures)).collect::<Result<_>>()?;
-        Ok(Outcome { clients, watches: [ended, silent] })
+        Ok(Outcome { streams, clients, watches })
     }
 }
 
@@ -97,6 +108,17 @@ fn measure(
 
     let mut endpoints: Vec<_> = cluster.clients().iter().map(ToString::to_string).collect();
     endpoints.rotate_left(victim);
+    let stream_flags =
+        [format!("-recovery-timeout={RECOVERY_TIMEOUT:?}"), format!("-value-bytes={}", load.value_bytes)];
+    let mut streams = RunningProgram::start(program::STREAMS, &endpoints, certificates, &stream_flags)?;
+    streams.read_line()?;
+    if let Some(seconds) = row.short_seconds {
+        ensure!(cluster.leader() == Some(leader), "the leader has changed before the fault");
+        run_short_fault(injection, cluster, &disks[victim], Duration::from_secs(seconds))?;
+        streams.advance()?;
+        return Ok(Outcome { streams: read_losses(streams)?, clients: Vec::new(), watches: Vec::new() });
+    }
+
     let flags = [
         format!("-metrics-port={METRICS_PORT}"),
         format!("-interval={:?}", load.interval),
@@ -134,6 +156,7 @@ fn measure(
         cluster.launch(victim)?;
     }
     client.advance()?;
+    streams.advance()?;
     let mut figures = Vec::new();
     for _ in Client::ALL {
         let line = client.read_line()?;
@@ -153,7 +176,33 @@ fn measure(
     client.wait()?;
     let ended = next_watch_counts(&mut watchers)?;
     watchers.into_iter().try_for_each(RunningProgram::wait)?;
-    Ok(Outcome { clients: figures, watches: [ended, silent] })
+    Ok(Outcome { streams: read_losses(streams)?, clients: figures, watches: vec![ended, silent] })
+}
+
+/// Starts the fault, repairs it after `duration`, and waits for the rest of [`SHORT_OBSERVATION`].
+fn run_short_fault(
+    mut injection: Injection,
+    cluster: &mut Cluster,
+    disk: &Disk,
+    duration: Duration,
+) -> Result<()> {
+    injection.start(cluster, disk)?;
+    let started = Instant::now();
+    let sleep_until = |time: Duration| thread::sleep(time.saturating_sub(started.elapsed()));
+    sleep_until(duration - VERIFICATION_TIME);
+    injection.verify(cluster).context("the fault did not take effect")?;
+    sleep_until(duration);
+    injection.repair(disk)?;
+    eprintln!("The fault has lasted {:.2?}.", started.elapsed());
+    sleep_until(SHORT_OBSERVATION);
+    Ok(())
+}
+
+/// Waits for the result of the client that never reopens a stream, which must know that the fault is over.
+fn read_losses(mut streams: RunningProgram) -> Result<StreamLosses> {
+    let losses = parse_numbers(&streams.read_line()?)?;
+    streams.wait()?;
+    Ok(losses)
 }
 
 /// Starts the programs that count watches, and waits until their watches are open.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use kontiki_tests::harness::outage::Fault;
 
-use super::row::{Client, Column, Contender, Figures, Row};
+use super::row::{Client, Column, Contender, Figures, Row, SHORT_SECONDS, Tally};
+use super::streams::StreamTable;
 use super::watches::{GROUP_SIZE, WatchTable};
 
 /// The longest gap that Kontiki may have in any try, which is five default election timeouts.
@@ -67,10 +68,19 @@ impl Table {
                 let [median, limit] = [median, limit].map(|value| column.format(value));
                 misses.push(format!("{name} is {median}, above {limit}."));
             }
-            let Some(&theirs) = self.sorted(row, Contender::Etcd, column).last() else { continue };
+            let theirs = self.sorted(row, Contender::Etcd, column);
             // A paused leader can neither fail requests nor end watches, so only the election is compared.
-            let is_compared = !(is_paused && row.is_on_leader) || column == Column::WriteGap;
-            if is_compared && median > theirs + self.noise(column) {
+            if is_paused && row.is_on_leader && column != Column::WriteGap {
+                continue;
+            }
+            if column == Column::LostLeases {
+                let [ours, theirs] = [&ours, &theirs].map(|values| Tally::of(values));
+                if ours.exceeds(theirs) {
+                    misses.push(format!("{name} in {ours} tries, against {theirs} with etcd."));
+                }
+            } else if let Some(&theirs) =
+                theirs.last().filter(|&&theirs| median > theirs + self.noise(column))
+            {
                 let [median, theirs] = [median, theirs].map(|value| column.format(value));
                 misses.push(format!("{name} is {median}, against {theirs} in etcd's worst try."));
             }
@@ -88,14 +98,24 @@ impl Table {
         }
     }
 
-    /// Formats one table. `summarize` receives the sorted values of one server for one cell.
+    /// Formats one table. `summarize` receives the sorted values of one server for one cell, except for lost leases,
+    /// which are always summed up.
     fn format(&self, summarize: impl Fn(Column, &[u64]) -> Option<String>) -> String {
+        if self.rows.is_empty() {
+            return String::new();
+        }
         let titles: Vec<_> = self.client.columns().map(Column::title).collect();
         let (client, alignments) = (self.client.title(), "---:|".repeat(titles.len()));
         let mut text = format!("| {client} | {} |\n|---|{alignments}\n", titles.join(" | "));
         for &row in &self.rows {
             let cells = self.client.columns().map(|column| {
-                let summary = |contender| summarize(column, &self.sorted(row, contender, column));
+                let summary = |contender| {
+                    let values = self.sorted(row, contender, column);
+                    match column {
+                        Column::LostLeases => Some(Tally::of(&values).to_string()),
+                        _ => summarize(column, &values),
+                    }
+                };
                 [Contender::Kontiki, Contender::Etcd]
                     .map(|contender| summary(contender).unwrap_or("-".into()))
                     .join(" / ")
@@ -110,7 +130,6 @@ impl Table {
         let micros = if reconnects { RECONNECT_NOISE } else { NOISE }.as_micros() as u64;
         match column {
             Column::FailedRequests => 2 * micros / self.interval.as_micros() as u64,
-            Column::LostLeases => 0,
             _ => micros,
         }
     }
@@ -124,13 +143,22 @@ impl Table {
 }
 
 /// Returns a sentence for each missed target.
-pub(super) fn all_misses(tables: &[Table], watches: &[WatchTable]) -> impl Iterator<Item = String> {
-    tables.iter().flat_map(Table::misses).chain(watches.iter().flat_map(WatchTable::misses))
+pub(super) fn all_misses(
+    tables: &[Table],
+    watches: &[WatchTable],
+    streams: &StreamTable,
+) -> impl Iterator<Item = String> {
+    let watch_misses = watches.iter().flat_map(WatchTable::misses);
+    tables.iter().flat_map(Table::misses).chain(watch_misses).chain(streams.misses())
 }
 
-/// Returns the medians and the ranges of all clients, the counts of watches, and the explanations of the faults and
-/// targets.
-pub(super) fn to_markdown(tables: &[Table; Client::ALL.len()], watches: &[WatchTable]) -> String {
+/// Returns the medians and the ranges of all clients, the counts of watches, the losses of streams, and the explanations
+/// of the faults and targets.
+pub(super) fn to_markdown(
+    tables: &[Table; Client::ALL.len()],
+    watches: &[WatchTable],
+    streams: &StreamTable,
+) -> String {
     let format_all = |summarize: fn(Column, &[u64]) -> Option<String>| {
         tables.each_ref().map(|table| table.format(summarize)).join("\n")
     };
@@ -140,32 +168,41 @@ pub(super) fn to_markdown(tables: &[Table; Client::ALL.len()], watches: &[WatchT
         Some(if best == worst { best } else { format!("{} to {worst}", best.trim_end_matches(" ms")) })
     });
     let describe = |row: &Row| format!("| `{}` | {} |\n", row.fault_name(), row.fault.description());
-    let mut faults: Vec<_> = tables[0].rows.iter().map(describe).collect();
+    let mut faults: Vec<_> = streams.rows.iter().map(describe).collect();
     faults.dedup();
     let watch_counts = watches.iter().map(WatchTable::format).collect::<Vec<_>>().join("\n");
-    let misses: String = all_misses(tables, watches).map(|miss| format!("- {miss}\n")).collect();
+    let stream_losses = streams.format();
+    let short_seconds = SHORT_SECONDS.map(|seconds| seconds.to_string()).join(" or ");
+    let misses: String = all_misses(tables, watches, streams).map(|miss| format!("- {miss}\n")).collect();
     let verdict = if misses.is_empty() {
         "All targets were met.\n".to_owned()
     } else {
         format!("These figures miss a target:\n\n{misses}")
     };
     format!(
-        "## Medians\n\nEach client has a table, and each cell shows Kontiki / etcd.\n\n{medians}\n## Watches\n\n\
+        "## Medians\n\nEach client has a table, and each cell shows Kontiki / etcd. Lost leases are counted over all \
+         tries.\n\n{medians}\n## Watches\n\n\
          Each column is a group of {GROUP_SIZE} watches, and each cell shows the worst try of Kontiki / etcd. The \
          first four groups use the current Go client, and the others use clientv3 3.5.\n\n\
-         {watch_counts}\n## Targets\n\n\
+         {watch_counts}\n## Streams that are never reopened\n\n\
+         Each cell shows the number of tries with that loss, for Kontiki / etcd. Only the rows with a duration in their \
+         name have a target.\n\n\
+         {stream_losses}\n## Targets\n\n\
          The first three targets apply to the client with all endpoints.\n\n\
          1. No gap of Kontiki exceeds {GAP_MAX:?} in any try, unless the member is paused.\n\
          2. No median of Kontiki exceeds etcd's worst try by more than {NOISE:?} ({RECONNECT_NOISE:?} for recovery) or \
-         {} requests, or by a lease. For a paused leader, only the gap in writes is compared.\n\
+         {} requests, and no more leases are lost in all tries than with etcd. \
+         For a paused leader, only the gap in writes is compared.\n\
          3. The median gap in writes is at most 1/{FAILOVER_SPEEDUP_MIN} of etcd's if the leader is killed, and at \
          most {STOP_GAP_MAX:?} if it is stopped.\n\
          4. The restart of a proxy causes no election in any try.\n\
          5. With a faulty disk or dropped packets, no median of another client exceeds etcd's worst try by more than \
-         {RECONNECT_NOISE:?} or {} requests, or by a lease.\n\
+         {RECONNECT_NOISE:?} or {} requests, and none loses more leases in all tries than with etcd.\n\
          6. While a follower's disk hangs, no client has a failed request or loses its lease in any try.\n\
          7. In no try and no group do more watches end for good, or stay silent, than in etcd's worst try. A watch \
-         whose only member was stopped may be silent.\n\n\
+         whose only member was stopped may be silent.\n\
+         8. The client that never reopens a stream loses nothing in any try of a fault that lasts {short_seconds} \
+         seconds.\n\n\
          {verdict}\n## Best and worst tries\n\n{ranges}\n## Faults\n\n| Fault | Method |\n|---|---|\n{}",
         tables[0].noise(Column::FailedRequests),
         tables[1].noise(Column::FailedRequests),
@@ -217,6 +254,18 @@ mod tests {
                     assert_eq!(count_misses_of(client, column, row, [&[limit + 1], &[theirs]]), misses);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn leases_are_counted_over_all_tries() {
+        for client in Client::ALL {
+            let count = |values| count_misses_of(client, Column::LostLeases, "broken-link-follower", values);
+            assert_eq!(count([&[0, 0, 1], &[0, 0, 0]]), 1);
+            assert_eq!(count([&[0, 1, 1], &[0, 0, 1]]), 1);
+            assert_eq!(count([&[0, 0, 1], &[1, 0, 0]]), 0);
+            // One of etcd's tries has failed.
+            assert_eq!(count([&[1, 1, 1], &[1, 1]]), 0);
         }
     }
 

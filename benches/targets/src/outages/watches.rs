@@ -72,6 +72,9 @@ impl WatchTable {
 
     /// Formats the counts of the worst tries as a Markdown table.
     pub(super) fn format(&self) -> String {
+        if self.rows.is_empty() {
+            return String::new();
+        }
         let alignments = "---:|".repeat(GROUPS.len());
         let mut text = format!("| {} | {} |\n|---|{alignments}\n", self.failure.title(), GROUPS.join(" | "));
         let format_count = |count: Option<u64>| count.map_or("-".into(), |count| count.to_string());
