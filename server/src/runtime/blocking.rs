@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use super::Runtime;
-use super::slots::{FairSlots, SlotPermit};
+use super::slots::{FairSlots, SlotPermit, Stage};
 
 /// A kind of job that may occupy only a part of the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,8 +158,13 @@ impl BlockingPool {
 
     /// Waits for a free slot of `kind` in the turn of `client`. Dropping the future leaves the queue.
     pub(crate) async fn reserve_for(kind: JobKind, client: ClientId) -> BlockingSlot {
+        BlockingPool::reserve_in_stage(kind, client, Stage::Beginning).await
+    }
+
+    /// Works like [`BlockingPool::reserve_for`], for work that takes several jobs.
+    pub(crate) async fn reserve_in_stage(kind: JobKind, client: ClientId, stage: Stage) -> BlockingSlot {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
-        BlockingSlot { permit: slots.acquire(client).await }
+        BlockingSlot { permit: slots.acquire(client, stage).await }
     }
 
     /// Returns a slot of `kind` if one is free now.

@@ -31,6 +31,7 @@ pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKin
 pub(crate) use cpu_clock::CpuClock;
 pub(crate) use notify::LocalNotify;
 pub(crate) use shared_sockets::{SharedSocket, SharedSockets};
+pub(crate) use slots::Stage;
 pub(crate) use stream::{Listener, Stream};
 pub use system::random;
 pub(crate) use system::wall_clock;

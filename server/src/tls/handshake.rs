@@ -3,6 +3,10 @@
 //! rustls does no I/O, so this module moves bytes between the rustls session and the socket. The steps that
 //! involve cryptography run on a background thread. No step starts after the time limit of its handshake, or
 //! for a client that has disconnected.
+//!
+//! The expensive step of a server is its signature. The steps after it go before the signatures for other clients, so
+//! that a client does not give up when that work is already done. They stay off the event loop all the same, because
+//! the client chooses how many certificates they verify.
 
 use std::future::poll_fn;
 use std::io;
@@ -13,12 +17,12 @@ use futures_lite::future;
 use net::gocompat::tls_errors;
 use net::tls::names::CertNames;
 use rustls::server::Acceptor;
-use rustls::{Connection, Error};
+use rustls::{Connection, Error, HandshakeKind};
 use service::ClientId;
 
 use super::state::TlsState;
 use crate::runtime::tls_stream::{SyncAdapter, send, would_block_to_pending};
-use crate::runtime::{BlockingPool, Stream, TlsStream};
+use crate::runtime::{BlockingPool, Stage, Stream, TlsStream};
 
 /// The time limit for a handshake with a client, as in etcd.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,6 +91,7 @@ impl Steps<'_> {
     async fn run<T: Send + 'static>(
         &self,
         socket: &Stream,
+        stage: Stage,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, HandshakeFailure> {
         let check = || -> Result<(), HandshakeFailure> {
@@ -96,7 +101,7 @@ impl Steps<'_> {
             if Instant::now() < self.deadline { Ok(()) } else { Err(timed_out()) }
         };
         let client = ClientId::at(socket.peer_addr());
-        let reserved = async { Ok(BlockingPool::reserve_for(self.tls.step_kind, client).await) };
+        let reserved = async { Ok(BlockingPool::reserve_in_stage(self.tls.step_kind, client, stage).await) };
         let abandoned = async {
             loop {
                 self.tls.runtime.sleep(DISCONNECT_POLL_INTERVAL).await;
@@ -146,7 +151,7 @@ pub(super) async fn accept(
     let config = tls.configs.current().server.as_ref().map(|server| server.config_for(&hello));
     let config = config
         .expect("a TLS listener always has a server certificate, because a failed reload keeps the old one");
-    let outcome = match steps.run(&socket, move || accepted.into_connection(config)).await {
+    let outcome = match steps.run(&socket, Stage::Beginning, move || accepted.into_connection(config)).await {
         Ok(Ok(session)) => finish(&steps, socket, Connection::Server(session)).await,
         Err(failure) => Err(failure),
         Ok(Err((error, mut alert))) => {
@@ -182,6 +187,7 @@ async fn finish(
             0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
             len => received_bytes += len,
         }
+        let stage = next_stage(&session);
         let process = move || {
             let processed = session.process_new_packets();
             (session, processed)
@@ -190,7 +196,7 @@ async fn finish(
         (session, processed) = if steps.is_incoming && received_bytes <= ALERT_BYTES_MAX {
             process()
         } else {
-            steps.run(&socket, process).await?
+            steps.run(&socket, stage, process).await?
         };
         if let Err(error) = processed {
             send_alert(&mut socket, |out| session.write_tls(out));
@@ -199,8 +205,79 @@ async fn finish(
     }
 }
 
+/// Returns the stage of the next step of a handshake whose first `ClientHello` has been processed.
+fn next_stage(session: &Connection) -> Stage {
+    // A server that has asked for another key share signs only when it has the second `ClientHello`.
+    let awaits_hello = session.handshake_kind() == Some(HandshakeKind::FullWithHelloRetryRequest)
+        && session.negotiated_key_exchange_group().is_none();
+    if awaits_hello { Stage::Beginning } else { Stage::Continuing }
+}
+
 /// Sends a TLS alert if the socket accepts it without blocking. Errors are ignored.
 fn send_alert(socket: &mut Stream, write: impl FnOnce(&mut dyn io::Write) -> io::Result<usize>) {
     let context = &mut Context::from_waker(Waker::noop());
     let _ = write(&mut SyncAdapter { socket, context });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rustls::crypto::CryptoProvider;
+    use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+    use rustls::pki_types::PrivateKeyDer;
+    use rustls::version::{TLS12, TLS13};
+    use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
+
+    use super::*;
+
+    fn deliver(sender: &mut Connection, receiver: &mut Connection) {
+        let mut flight = Vec::new();
+        while sender.wants_write() {
+            sender.write_tls(&mut flight).unwrap();
+        }
+        let mut unread = &flight[..];
+        while !unread.is_empty() {
+            receiver.read_tls(&mut unread).unwrap();
+            receiver.process_new_packets().unwrap();
+        }
+    }
+
+    #[test]
+    fn only_steps_after_the_signature_go_first() {
+        let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(own.cert.der().clone()).unwrap();
+        let provider = |kx_groups| Arc::new(CryptoProvider { kx_groups, ..default_provider() });
+        // The client sends a key share only for its first group.
+        let client_groups = vec![kx_group::X25519, kx_group::SECP256R1];
+        for (version, server_group, expected) in [
+            (&TLS12, kx_group::X25519, &[Stage::Continuing][..]),
+            (&TLS13, kx_group::X25519, &[Stage::Continuing]),
+            (&TLS13, kx_group::SECP256R1, &[Stage::Beginning, Stage::Continuing]),
+        ] {
+            let client = ClientConfig::builder_with_provider(provider(client_groups.clone()))
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_root_certificates(roots.clone())
+                .with_no_client_auth();
+            let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
+            let server = ServerConfig::builder_with_provider(provider(vec![server_group]))
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_no_client_auth()
+                .with_single_cert(vec![own.cert.der().clone()], key)
+                .unwrap();
+            let name = "localhost".try_into().unwrap();
+            let mut client = Connection::from(ClientConnection::new(Arc::new(client), name).unwrap());
+            let mut server = Connection::from(ServerConnection::new(Arc::new(server)).unwrap());
+            deliver(&mut client, &mut server);
+            for stage in expected {
+                assert_eq!(next_stage(&server), *stage, "{version:?} with {server_group:?}");
+                deliver(&mut server, &mut client);
+                deliver(&mut client, &mut server);
+            }
+            assert!(!server.is_handshaking());
+        }
+    }
 }

@@ -8,6 +8,7 @@ use bytes::BytesMut;
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_lite::future;
 use net::tls::protocol::{Protocol, TlsOptions};
+use service::ClientId;
 use tuning::profile::{self, IoBackendKind};
 
 use super::*;
@@ -185,6 +186,52 @@ fn another_client_is_served_while_a_handshake_is_stalled() {
             assert_eq!(&received, b"x");
         };
         future::or(stalled_handshake, other_client).await;
+    });
+}
+
+/// Regression test: in a reconnect storm, clients gave up while their last step waited for everyone's signatures.
+#[test]
+fn last_step_goes_before_the_signatures_for_other_clients() {
+    on_both_io_backends(async |runtime, files, log| {
+        let mut session = files.1.client.connect("localhost").unwrap();
+        let (listener, server) = listen_on_loopback(runtime);
+        let (acceptor, _) =
+            open_with_timeout(runtime, log, ConnectionKind::Client, Some(files), UNREACHABLE_TIMEOUT);
+        let mut client = connect(runtime, server).await;
+        let socket = listener.accept().await.unwrap();
+        let storm = async {
+            let (mut flight, mut buffer) = (Vec::new(), [0; 1024]);
+            session.write_tls(&mut flight).unwrap();
+            write(&mut client, &std::mem::take(&mut flight)).await;
+            while session.is_handshaking() {
+                let len = read(&mut client, &mut buffer).await;
+                session.read_tls(&mut &buffer[..len]).unwrap();
+                session.process_new_packets().unwrap();
+            }
+            let mut slots: Vec<_> =
+                std::iter::from_fn(|| BlockingPool::try_reserve(JobKind::ClientHandshake)).collect();
+            let mut signatures = Vec::new();
+            for host in 0..1000 {
+                let other = ClientId::named(&host.to_string());
+                let mut wait = Box::pin(BlockingPool::reserve_for(JobKind::ClientHandshake, other));
+                assert!(future::poll_once(&mut wait).await.is_none());
+                signatures.push(wait);
+            }
+            while session.wants_write() {
+                session.write_tls(&mut flight).unwrap();
+            }
+            write(&mut client, &flight).await;
+            for wait in signatures {
+                runtime.yield_to_io().await;
+                slots.pop();
+                let Some(slot) = future::poll_once(wait).await else { return true };
+                slots.push(slot);
+            }
+            false
+        };
+        let (accepted, has_gone_first) = future::zip(acceptor.accept(socket, &[]), storm).await;
+        accepted.unwrap();
+        assert!(has_gone_first);
     });
 }
 
