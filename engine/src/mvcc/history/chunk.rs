@@ -112,7 +112,7 @@ pub struct RecordTable {
 }
 
 impl RecordTable {
-    fn new(first_seq: Seq, first_main: Revision) -> RecordTable {
+    pub(super) fn new(first_seq: Seq, first_main: Revision) -> RecordTable {
         RecordTable { first_seq, first_main, rows: Vec::new() }
     }
 

@@ -41,6 +41,24 @@ const MAPPINGS_MAX: usize = 2;
 /// read-ahead.
 pub const CHUNKS_MAX: usize = 32;
 
+/// With less memory than this, the caches and buffers of a member shrink in proportion.
+pub const AMPLE_MEMORY_BYTES: u64 = 1 << 30;
+
+/// The caches of this module shrink at most by this factor. They then still hold a chunk with its read-ahead,
+/// and many batches of prefetched records.
+const SHRINK_FACTOR_MAX: u64 = 8;
+
+/// The part of [`AMPLE_MEMORY_BYTES`] that the process lacks. The default is none.
+#[derive(Clone, Copy, Debug, Default)]
+struct MemoryShortage(u64);
+
+impl MemoryShortage {
+    /// Returns what remains of a `limit` for ample memory.
+    fn scale(self, limit: usize) -> usize {
+        (limit as u64 * (AMPLE_MEMORY_BYTES - self.0) / AMPLE_MEMORY_BYTES) as usize
+    }
+}
+
 /// Data to be loaded from a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LoadRequest {
@@ -112,9 +130,21 @@ pub struct ColdRecords {
     cached_bytes: usize,
     /// Whole chunks that were loaded for sequential readers, oldest first.
     chunks: VecDeque<(ChunkInfo, Arc<RecordTable>, Bytes)>,
+    shortage: MemoryShortage,
 }
 
 impl ColdRecords {
+    /// Creates empty caches for a process that may use `memory_bytes`.
+    pub fn for_memory(memory_bytes: u64) -> ColdRecords {
+        let bytes = memory_bytes.clamp(AMPLE_MEMORY_BYTES / SHRINK_FACTOR_MAX, AMPLE_MEMORY_BYTES);
+        ColdRecords { shortage: MemoryShortage(AMPLE_MEMORY_BYTES - bytes), ..ColdRecords::default() }
+    }
+
+    /// Creates empty caches with the same limits.
+    pub fn empty_copy(&self) -> ColdRecords {
+        ColdRecords { shortage: self.shortage, ..ColdRecords::default() }
+    }
+
     /// Returns the bytes of record `seq` if it is cached.
     pub fn record(&self, seq: Seq) -> Option<&Bytes> {
         self.records.get(&seq)
@@ -128,11 +158,19 @@ impl ColdRecords {
     }
 
     /// Caches a whole chunk, evicting the oldest one if [`CHUNKS_MAX`] are already cached.
+    ///
+    /// A chunk is as large as its largest record. With little memory, fewer of such chunks are kept.
     pub fn cache_chunk(&mut self, info: ChunkInfo, table: Arc<RecordTable>, bytes: Bytes) {
         if self.chunks.len() == CHUNKS_MAX {
             self.chunks.pop_front();
         }
         self.chunks.push_back((info, table, bytes));
+        while self.chunks.len() > self.shortage.scale(CHUNKS_MAX)
+            && self.chunks.iter().map(|(.., bytes)| bytes.len()).sum::<usize>()
+                > self.shortage.scale(CACHE_BYTES_MAX)
+        {
+            self.chunks.pop_front();
+        }
     }
 
     /// Queues a load, unless the same one is already queued or in flight.
@@ -259,7 +297,9 @@ impl ColdRecords {
             Some(old) => self.cached_bytes -= old.len(),
             None => self.requested.push_back(seq),
         }
-        while self.cached_bytes > CACHE_BYTES_MAX && self.requested.len() > REQUESTED_RECORDS_MIN {
+        while self.cached_bytes > self.shortage.scale(CACHE_BYTES_MAX)
+            && self.requested.len() > self.shortage.scale(REQUESTED_RECORDS_MIN)
+        {
             let oldest = self.requested.pop_front().and_then(|oldest| self.records.remove(&oldest));
             self.cached_bytes -= oldest.expect("a listed record is cached").len();
         }
@@ -269,6 +309,7 @@ impl ColdRecords {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::Revision;
 
     fn load(request: LoadRequest) -> StartedLoad {
         StartedLoad { request, step: request, location: (3, 0) }
@@ -331,6 +372,37 @@ mod tests {
             cache.take(),
             Some(LoadRequest::Record(Seq(1))),
             "a completed load can be requested again"
+        );
+    }
+
+    #[test]
+    fn caches_shrink_with_the_memory() {
+        let info = ChunkInfo {
+            first_seq: Seq(1),
+            last_seq: Seq(1),
+            first_main: Revision(1),
+            last_main: Revision(1),
+            segment: 0,
+            offset: 0,
+            region: 0,
+            records: 1,
+            obsolete: 0,
+        };
+        let table = Arc::new(RecordTable::new(info.first_seq, info.first_main));
+        let kept = |memory_mib: u64, len: usize| {
+            let mut cache = ColdRecords::for_memory(memory_mib << 20).empty_copy();
+            let bytes = Bytes::from(vec![0; len]);
+            for n in 0..1000 {
+                cache.cache_record(Seq(n), bytes.clone());
+                cache.cache_chunk(info, Arc::clone(&table), bytes.clone());
+            }
+            (cache.requested.len(), cache.chunks.len())
+        };
+        let large = [1, 128, 192, 1024, 1 << 20].map(|memory_mib| kept(memory_mib, 1536 << 10));
+        assert_eq!(large, [(8, 4), (8, 4), (12, 6), (64, 32), (64, 32)]);
+        assert_eq!(
+            [128, 256, 1024].map(|memory_mib| kept(memory_mib, 256 << 10)),
+            [(16, 16), (32, 32), (128, 32)]
         );
     }
 

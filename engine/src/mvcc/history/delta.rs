@@ -49,6 +49,18 @@ pub enum HistoryDelta {
     },
 }
 
+impl HistoryDelta {
+    /// Returns the size of the chunk that this delta keeps in memory until it is applied, in bytes.
+    pub fn chunk_bytes(&self) -> usize {
+        match self {
+            HistoryDelta::Finished(chunk) | HistoryDelta::Replaced { replacement: Some(chunk), .. } => {
+                chunk.bytes.as_ref().map_or(0, Bytes::len)
+            }
+            _ => 0,
+        }
+    }
+}
+
 /// Tracks which changes have not yet been passed to frontend threads.
 #[derive(Debug, Default)]
 pub(super) struct DeltaTracker {
@@ -75,6 +87,12 @@ impl History {
     /// `take_deltas`.
     pub fn enable_deltas(&mut self) {
         self.delta_tracker.get_or_insert_default();
+    }
+
+    /// Returns how many bytes of chunks the deltas for a frontend thread may hold before it should apply them. Up to the
+    /// size of the cache, those chunks would be in memory anyway.
+    pub fn delta_bytes_max(&self) -> usize {
+        self.config.cache_bytes
     }
 
     /// Queues a delta. The closure is called only if deltas are enabled.
@@ -126,7 +144,8 @@ impl Records {
     ///
     /// Panics if a transaction is open.
     pub fn copy(&self) -> Records {
-        let mut copy = Records { finished: self.finished.clone(), ..Records::default() };
+        let mut copy =
+            Records { finished: self.finished.clone(), cold: self.cold.empty_copy(), ..Records::default() };
         if let Some(active) = self.active.as_ref().filter(|active| !active.table().is_empty()) {
             copy.apply_delta(HistoryDelta::Appended(active.appended_since(0, 0)));
         }

@@ -71,7 +71,7 @@ use crate::types::{Revision, Seq};
 use buffer_pool::BufferPool;
 use chunk::{ActiveChunk, ChunkError, RecordTable};
 use chunk_cache::ChunkCache;
-use cold::{LoadRequest, StartedLoad};
+use cold::{ColdRecords, LoadRequest, StartedLoad};
 use delta::HistoryDelta;
 use directory::{ChunkInfo, FinishedChunk};
 use flush::{FlushProgress, WriteQueue};
@@ -100,7 +100,7 @@ pub struct Config {
     /// memory. Zero disables mappings.
     pub mapped_bytes: usize,
     /// The memory that the process and its page cache may use. Lists do not fill the page cache if the history
-    /// is more than twice as large.
+    /// is more than twice as large. Below 1 GiB, the caches of what was read from the disk shrink in proportion.
     pub memory_bytes: u64,
 }
 
@@ -186,7 +186,7 @@ impl History {
     pub fn new(config: Config) -> History {
         History {
             config,
-            records: Records::default(),
+            records: Records { cold: ColdRecords::for_memory(config.memory_bytes), ..Records::default() },
             finished_bytes: 0,
             segment: 0,
             offset: 0,

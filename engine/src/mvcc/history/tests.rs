@@ -158,7 +158,7 @@ fn search_for_an_old_version_finishes_when_the_chain_is_larger_than_the_cache() 
             };
             loads += 1;
             assert!(loads <= loads_max, "the search for {last} makes no progress");
-            history.records.cold = cold::ColdRecords::default();
+            history.records.cold = ColdRecords::default();
             history.fetch(&miss);
             drive(&mut history, &mut files);
         };

@@ -13,7 +13,7 @@ use crate::auth::tokens::Tokens;
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::History;
-use crate::mvcc::history::delta::LoadedData;
+use crate::mvcc::history::delta::{HistoryDelta, LoadedData};
 use crate::mvcc::index::Root;
 use crate::mvcc::published::Published;
 use crate::mvcc::store::StoreState;
@@ -24,7 +24,8 @@ use crate::types::Revision;
 /// chunk directory. Chunk data is shared, so the copy is cheap.
 const QUEUED_DELTAS_MAX: usize = 4096;
 
-/// A view that does not need every publication is woken anyway when more than this many deltas are queued.
+/// A view that does not need every publication is woken anyway when more than this many deltas are queued, or when
+/// they hold more than [`History::delta_bytes_max`].
 const WAKE_AFTER_DELTAS: usize = 256;
 
 /// The read views of one replica.
@@ -48,6 +49,8 @@ struct ViewHandle {
     /// Whether the view has been sent its first copy of the chunk directory.
     is_initialized: bool,
     needs_wakeup: bool,
+    /// The size of the chunks in the deltas that were queued for the view at the last publication, in bytes.
+    queued_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -67,6 +70,7 @@ impl ViewPublisher {
             status: MemberStatus::default(),
             is_initialized: false,
             needs_wakeup: false,
+            queued_bytes: 0,
         });
         ReadView::new(reader, mailbox, self.auth.clone(), tokens, policy)
     }
@@ -103,9 +107,11 @@ impl ViewPublisher {
         }
         history.enable_deltas();
         let deltas = history.take_deltas();
+        let bytes: usize = deltas.iter().map(HistoryDelta::chunk_bytes).sum();
         for view in &mut self.views {
             let mut queued = 0;
             view.mailbox.update_inbox(|inbox| {
+                view.queued_bytes = bytes + if inbox.deltas.is_empty() { 0 } else { view.queued_bytes };
                 if !view.is_initialized || inbox.deltas.len() > QUEUED_DELTAS_MAX {
                     inbox.records = Some(Box::new(history.records().copy()));
                     inbox.deltas.clear();
@@ -115,7 +121,9 @@ impl ViewPublisher {
                 queued = inbox.deltas.len();
             });
             view.is_initialized = true;
-            view.needs_wakeup |= view.mailbox.wakes_on_publish() || queued > WAKE_AFTER_DELTAS;
+            view.needs_wakeup |= view.mailbox.wakes_on_publish()
+                || queued > WAKE_AFTER_DELTAS
+                || view.queued_bytes > history.delta_bytes_max();
         }
     }
 
@@ -189,6 +197,27 @@ impl ViewPublisher {
 mod tests {
     use super::*;
     use crate::replica::tests::fixtures::empty_store;
+
+    /// Regression test: the queue of an idle view kept 64 chunks of large values in memory.
+    #[test]
+    fn idle_view_is_woken_when_its_deltas_hold_more_than_the_cache() {
+        let (mut store, mut publisher) = (empty_store(), ViewPublisher::default());
+        let tokens = Tokens::new(std::time::Duration::ZERO, 0);
+        let _view = publisher.add(store.pages().reader(), tokens, Policy::DEFAULT);
+        publisher.send_deltas(store.history_mut());
+        let value = vec![0; store.history().delta_bytes_max() / 4];
+        let mut puts_until_wakeup = || {
+            publisher.views[0].mailbox.take_inbox();
+            (1..10).find(|_| {
+                store.put(&crate::request::Put { key: b"k", value: &value, ..Default::default() }).unwrap();
+                store.end_transaction();
+                publisher.send_deltas(store.history_mut());
+                publisher.poll_wakeup().is_some()
+            })
+        };
+        // A chunk is finished by the record after it.
+        assert_eq!([puts_until_wakeup(), puts_until_wakeup()], [Some(5), Some(4)]);
+    }
 
     #[test]
     fn reply_goes_to_the_requesting_view_even_if_call_ids_collide() {
