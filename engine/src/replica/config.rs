@@ -80,6 +80,10 @@ pub struct Config {
     /// kept if the disk is short of space. With zero, the leader does not wait for a lagging follower before
     /// it compacts the Raft log.
     pub catch_up_wal_bytes: u64,
+    /// A follower stops receiving while its Raft log holds more than this many bytes in memory and it has entries
+    /// to apply. It acknowledges entries once they are in its WAL, so while it catches up, the leader's window does
+    /// not limit how far applying falls behind.
+    pub follower_log_bytes_max: u64,
     /// The configuration of the history files.
     pub history: history::Config,
     /// Maximum bytes of history that may wait to be written. Above this limit, proposing and applying pause.
@@ -154,6 +158,7 @@ impl Config {
             wal: wal::Config::default(),
             wal_target_bytes_min: 16 << 20,
             catch_up_wal_bytes: 2 << 30,
+            follower_log_bytes_max: 32 << 20,
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,
             index_limits: pager::Limits::default(),

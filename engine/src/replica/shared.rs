@@ -22,11 +22,6 @@ use super::view::{MemberStatus, StartupPhase, ViewPublisher};
 use super::{Caller, Config, Event, Fatal, WritableStore};
 use crate::error::ApiError;
 
-/// A follower stops receiving while its Raft log holds more than this many bytes in memory and it has entries
-/// to apply. It acknowledges entries once they are in its WAL, so while it catches up, the leader's window does
-/// not limit how far applying falls behind.
-const FOLLOWER_LOG_BYTES_MAX: u64 = 32 << 20;
-
 /// The state of a replica's store, which determines the steps of an iteration.
 ///
 /// A replica leaves [`Mode::Serving`] or [`Mode::Quarantined`] only for [`Mode::Installing`]. All other changes of
@@ -178,7 +173,7 @@ impl SharedState {
             return self.is_history_behind();
         }
         self.exceeds_unwritten_limit()
-            || (self.raft.memory_bytes() > FOLLOWER_LOG_BYTES_MAX && !self.applies.is_empty())
+            || (self.raft.memory_bytes() > self.config.follower_log_bytes_max && !self.applies.is_empty())
     }
 
     /// Returns whether an entry is ready and the history can take what it writes. A small entry can write

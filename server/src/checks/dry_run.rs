@@ -57,7 +57,7 @@ fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
             Output::Stderr | Output::Stdout => {}
         }
     }
-    check_host(config)?;
+    check_host(config, log)?;
     let state = inspect_data_dir(config, log)?;
     let mut expiries = Vec::new();
     // Automatic TLS reads no configured file, and loading it would generate a certificate.

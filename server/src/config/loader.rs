@@ -262,7 +262,9 @@ fn build(
         },
         auto_clear_no_space: values.bool("kontiki-auto-clear-nospace"),
         scrub_interval: optional(duration("kontiki-scrub-interval")),
-        history_cache_bytes: values.uint("kontiki-history-cache-bytes"),
+        history_cache_bytes: values
+            .is_set("kontiki-history-cache-bytes")
+            .then(|| values.uint("kontiki-history-cache-bytes")),
         catch_up_wal_bytes: values.uint("kontiki-catch-up-wal-bytes"),
         client_memory_bytes: values.uint("kontiki-client-memory-bytes"),
         initial_corrupt_check: flags::gate_enabled(&gates, "InitialCorruptCheck"),

@@ -131,8 +131,9 @@ pub struct Config {
     pub scrub_interval: Option<Duration>,
     /// The limit on the memory that all threads together hold for client connections, in bytes.
     pub client_memory_bytes: u64,
-    /// The size of the most recently written history that stays in the process's own memory, in bytes.
-    pub history_cache_bytes: u64,
+    /// The size of the most recently written history that stays in the process's own memory, in bytes, or `None`
+    /// if it follows from the memory limit.
+    pub history_cache_bytes: Option<u64>,
     /// The maximum size of the WAL segments that are kept only for lagging followers, in bytes.
     pub catch_up_wal_bytes: u64,
     /// Whether a member compares its data hash with the other members before it serves clients.

@@ -563,7 +563,7 @@ fn flag_values_are_converted_to_settings() {
     });
     check("--kontiki-auto-clear-nospace", |c| c.auto_clear_no_space);
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
-    check("--kontiki-history-cache-bytes=9", |c| c.history_cache_bytes == 9);
+    check("--kontiki-history-cache-bytes=9", |c| c.history_cache_bytes == Some(9));
     check("--kontiki-catch-up-wal-bytes=9", |c| c.catch_up_wal_bytes == 9);
     check("--kontiki-client-memory-bytes=9", |c| c.client_memory_bytes == 9);
     check("--kontiki-io-backend=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));

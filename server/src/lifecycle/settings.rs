@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
 use engine::membership::attributes::{Founding, FoundingId, Origin};
+use engine::mvcc::history::cold::AMPLE_MEMORY_BYTES;
 use engine::replica;
 use engine::types::{Member, MemberId};
 use net::gocompat::url::Url;
@@ -31,6 +32,17 @@ const DIRTY_INDEX_MEMORY_DIVISOR: u64 = 32;
 
 /// The checksums that make the hash of a compaction cheap may take the memory divided by this.
 const KEPT_ROWS_MEMORY_DIVISOR: u64 = 16;
+
+/// The uncommitted entries have room for at least this many requests of the maximum size, if they would with ample
+/// memory. Every member may have one in flight, and the leader drops what a follower forwards beyond the limit.
+const UNCOMMITTED_REQUESTS_MIN: u64 = 8;
+
+/// The smallest memory limit that is supported. The sizing guide names it.
+const SUPPORTED_MEMORY_BYTES_MIN: u64 = 128 << 20;
+
+/// The memory that a member needs, as a multiple of `--max-request-bytes`. Each buffer takes one request beyond its
+/// limit, however large that is.
+const SUPPORTED_MEMORY_REQUESTS_MIN: u64 = 64;
 
 /// Allowance for encoding overhead on top of `--max-request-bytes`.
 const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;
@@ -78,16 +90,69 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings.auto_clear_no_space = config.auto_clear_no_space;
     settings.lease_checkpoint_interval =
         config.is_gate_enabled("LeaseCheckpoint").then_some(LEASE_CHECKPOINT_INTERVAL);
-    settings.history.cache_bytes = usize::try_from(config.history_cache_bytes).unwrap_or(usize::MAX);
     if let Some(bytes) = tuning::probe::memory::memory_bytes() {
-        let share = usize::try_from(bytes / HISTORY_MAPPING_MEMORY_DIVISOR).unwrap_or(usize::MAX);
-        settings.history.mapped_bytes = settings.history.mapped_bytes.min(share);
-        settings.history.memory_bytes = bytes;
-        settings.checkpoint_dirty_bytes = bytes / DIRTY_INDEX_MEMORY_DIVISOR;
-        settings.kept_rows_bytes_max = bytes / KEPT_ROWS_MEMORY_DIVISOR;
+        fit_to_memory(&mut settings, bytes);
+    }
+    if let Some(bytes) = config.history_cache_bytes {
+        settings.history.cache_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
     settings.wal = wal.for_entries(settings.request_bytes_max.saturating_add(REQUEST_OVERHEAD_BYTES));
     settings
+}
+
+/// Lowers the default limits in `settings` for a process that may use `memory_bytes`.
+///
+/// Clients can really hold half of that memory, and the process needs about 20 MiB for itself. The buffers for the log
+/// and the history therefore get a quarter, which they take only if the disk or a follower falls behind:
+///
+/// | Buffer | Share of the memory |
+/// |---|---|
+/// | Entries that the leader has not committed, or that a follower has not applied | 1/16, or 1/32 |
+/// | Applied entries that the leader has not sent to a slow follower | 1/64 |
+/// | Entries in flight, which the leader may have read from the WAL | 1/64 for each follower |
+/// | History that is not written yet | 1/16 |
+/// | The cache of the history | 1/64 |
+///
+/// The history derives the limits of its two caches of disk reads itself. Each takes 1/32, or a few large values.
+fn fit_to_memory(settings: &mut replica::Config, memory_bytes: u64) {
+    let share = usize::try_from(memory_bytes / HISTORY_MAPPING_MEMORY_DIVISOR).unwrap_or(usize::MAX);
+    settings.history.mapped_bytes = settings.history.mapped_bytes.min(share);
+    settings.history.memory_bytes = memory_bytes;
+    settings.checkpoint_dirty_bytes = memory_bytes / DIRTY_INDEX_MEMORY_DIVISOR;
+    settings.kept_rows_bytes_max = memory_bytes / KEPT_ROWS_MEMORY_DIVISOR;
+
+    let scale = |bytes: u64| (bytes * memory_bytes.min(AMPLE_MEMORY_BYTES)).div_ceil(AMPLE_MEMORY_BYTES);
+    let raft = &mut settings.raft;
+    let requests_bytes = (settings.request_bytes_max as u64).saturating_mul(UNCOMMITTED_REQUESTS_MIN);
+    raft.uncommitted_bytes_max =
+        requests_bytes.clamp(scale(raft.uncommitted_bytes_max), raft.uncommitted_bytes_max);
+    raft.inflight_bytes_max = scale(raft.inflight_bytes_max);
+    raft.memory_bytes = scale(raft.memory_bytes);
+    settings.follower_log_bytes_max = scale(settings.follower_log_bytes_max);
+    settings.history_unwritten_max = scale(settings.history_unwritten_max as u64) as usize;
+    settings.history.cache_bytes = scale(settings.history.cache_bytes as u64) as usize;
+}
+
+/// Warns if the process may use less memory than is supported with `config`.
+pub(super) fn warn_of_small_memory(config: &Config, log: &Logger) {
+    let Some(bytes) = tuning::probe::memory::memory_bytes() else { return };
+    let Some((needed_bytes, remedy)) = memory_shortage(bytes, config.max_request_bytes) else { return };
+    log.warn(
+        "the member has so little memory that large writes may get it killed",
+        &[("memory-bytes", &bytes), ("needed-bytes", &needed_bytes), ("remedy", &remedy)],
+    );
+}
+
+/// Returns the memory that a member needs and the remedy, if `memory_bytes` is less than that.
+fn memory_shortage(memory_bytes: u64, request_bytes_max: u64) -> Option<(u64, &'static str)> {
+    let needed_bytes =
+        request_bytes_max.saturating_mul(SUPPORTED_MEMORY_REQUESTS_MIN).max(SUPPORTED_MEMORY_BYTES_MIN);
+    let remedy = if memory_bytes < SUPPORTED_MEMORY_BYTES_MIN {
+        "give the member more memory"
+    } else {
+        "give the member more memory, or lower --max-request-bytes"
+    };
+    (memory_bytes < needed_bytes).then_some((needed_bytes, remedy))
 }
 
 /// Creates and logs the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
@@ -202,6 +267,59 @@ fn url_strings(urls: &[Url]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn fitted(memory_mib: u64, request_bytes_max: usize) -> replica::Config {
+        let mut settings = replica::Config { request_bytes_max, ..replica::Config::new(1, MemberId(1), 0) };
+        fit_to_memory(&mut settings, memory_mib << 20);
+        settings
+    }
+
+    fn buffers(settings: &replica::Config) -> [u64; 6] {
+        [
+            settings.raft.uncommitted_bytes_max,
+            settings.raft.inflight_bytes_max,
+            settings.raft.memory_bytes,
+            settings.follower_log_bytes_max,
+            settings.history_unwritten_max as u64,
+            settings.history.cache_bytes as u64,
+        ]
+    }
+
+    #[test]
+    fn buffers_of_the_log_and_the_history_take_at_most_a_quarter_of_the_memory() {
+        for memory_mib in [SUPPORTED_MEMORY_BYTES_MIN >> 20, 192, 256, 512, 1000, 1024] {
+            let [uncommitted, inflight, applied, unapplied, unwritten, cache] =
+                buffers(&fitted(memory_mib, 1536 << 10));
+            // Raft keeps eight times as many applied entries for a slow follower.
+            let leader = uncommitted + 8 * applied + 2 * inflight;
+            let total = leader.max(unapplied + inflight) + unwritten + cache;
+            assert!(total <= (memory_mib << 20) / 4, "{total} bytes in {memory_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn buffers_keep_their_defaults_with_ample_memory() {
+        let defaults = buffers(&replica::Config::new(1, MemberId(1), 0));
+        for (memory_mib, request_bytes_max) in [(1024, 1), (1024, 48 << 20), (1 << 24, 1536 << 10)] {
+            assert_eq!(buffers(&fitted(memory_mib, request_bytes_max)), defaults, "{memory_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn small_leader_has_room_for_a_large_request_of_each_member() {
+        let uncommitted_mib =
+            |request_mib: usize| fitted(256, request_mib << 20).raft.uncommitted_bytes_max >> 20;
+        assert_eq!([1, 4, 48].map(uncommitted_mib), [16, 32, 64]);
+    }
+
+    #[test]
+    fn needed_memory_grows_with_the_largest_request() {
+        let needed_mib = |memory_mib: u64, request_kib: u64| {
+            memory_shortage(memory_mib << 20, request_kib << 10).map(|(bytes, _)| bytes >> 20)
+        };
+        assert_eq!([needed_mib(127, 1536), needed_mib(128, 1536)], [Some(128), None]);
+        assert_eq!([needed_mib(256, 10_240), needed_mib(640, 10_240)], [Some(640), None]);
+    }
 
     #[test]
     fn default_limit_on_client_memory_follows_the_cgroup_or_else_the_host() {

@@ -20,7 +20,7 @@ use super::host_limits;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
-use super::settings::{apply_limits, replica_config};
+use super::settings::{apply_limits, replica_config, warn_of_small_memory};
 use crate::bootstrap::{ForcedMember, bootstrap};
 use crate::config::{Config, TlsInfo};
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
@@ -84,7 +84,7 @@ enum FirstStart {
 /// Runs all phases of startup that precede the event loop. A check that changes nothing also belongs in
 /// `dry_run`.
 pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Result<Prepared, RunError> {
-    check_host(config)?;
+    check_host(config, log)?;
     let state = inspect_data_dir(config, log)?;
     let is_initialized = matches!(state, DirState::Initialized(_) | DirState::Etcd);
     config.log_start(log, is_initialized);
@@ -146,9 +146,10 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage })
 }
 
-/// Checks the limits of this process.
-pub(crate) fn check_host(config: &Config) -> Result<(), RunError> {
+/// Checks the limits of this process, and warns if it has too little memory.
+pub(crate) fn check_host(config: &Config, log: &Logger) -> Result<(), RunError> {
     host_limits::check().map_err(RunError::HostLimit)?;
+    warn_of_small_memory(config, log);
     if config.memory_mlock {
         // The size of the index is known only later, but a start that must fail should change nothing.
         check_smallest_index_lockable().map_err(RunError::CannotLock)?;

@@ -281,7 +281,7 @@ impl ReplicaThread {
         let watched =
             self.event_loop.disconnector.watch_current_thread(connections.client_sockets.clone(), true);
         let (mut replica_due, mut iterations_before) = (Instant::now(), 0);
-        let mut mmap_threshold = MmapThreshold::default();
+        let mut mmap_threshold = MmapThreshold::new(tuning::probe::memory::memory_bytes());
         loop {
             // Each tick can cause one iteration itself, which does not count as activity.
             let iterations = connections.flush_count();

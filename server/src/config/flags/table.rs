@@ -436,7 +436,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              times the size limit of a gRPC message."),
         define("kontiki-history-cache-bytes", Uint, "16777216", Supported,
             "Size of the most recently written keys and values that the server keeps in its own memory, in \
-             bytes. Older ones are read from the kernel's page cache, which the kernel can reclaim."),
+             bytes. Older ones are read from the kernel's page cache, which the kernel can reclaim. With \
+             less than 1 GiB of memory, the default shrinks in proportion."),
         define("kontiki-catch-up-wal-bytes", Uint, "2147483648", Supported,
             "Maximum disk space for older WAL segments that are kept so that followers can catch up, in bytes. \
              It should hold what clients write while a snapshot is sent and installed. At most half of the \
