@@ -49,6 +49,7 @@ storage:
 
 # Do not set a CPU limit. The kernel enforces it by pausing the process, which can cause leader elections.
 # The members derive their limit on client memory from limits.memory. Without it, clients can take up to 3 GiB.
+# The smallest supported limits.memory is 128Mi.
 resources:
   requests:
     cpu: 500m
