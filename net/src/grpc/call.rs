@@ -49,6 +49,20 @@ pub(super) enum CallPhase {
     Done,
 }
 
+/// The progress of a request message or an HTTP request body that arrives in parts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Upload {
+    pub(super) begun_at: Instant,
+    /// The time at which the last part arrived.
+    pub(super) advanced_at: Instant,
+}
+
+impl Upload {
+    pub(super) fn new(now: Instant) -> Upload {
+        Upload { begun_at: now, advanced_at: now }
+    }
+}
+
 /// The state of one call. The next call in the same stream slot reuses its buffers.
 #[derive(Debug)]
 pub(super) struct Call {
@@ -86,6 +100,8 @@ pub(super) struct Call {
     pub(super) has_timer: bool,
     /// The length of `inbox` when the deadline of the message was last set.
     pub(super) checked_len: u32,
+    /// The progress of the next request message, if it has not arrived at once.
+    pub(super) upload: Option<Upload>,
     pub(super) half_closed: bool,
     pub(super) headers_sent: bool,
     /// Bytes of the response message announced by `begin_message` that have not been pushed yet.
@@ -116,6 +132,7 @@ impl Call {
             message_deadline: None,
             has_timer: false,
             checked_len: 0,
+            upload: None,
             half_closed: false,
             headers_sent: false,
             message_left: 0,
@@ -136,6 +153,7 @@ impl Call {
         self.timings = CallTimings::default();
         self.message_deadline = None;
         self.has_timer = false;
+        self.upload = None;
         self.response_bytes = 0;
         self.origin.user = None;
         self.origin.key.set(&[]);
@@ -184,6 +202,7 @@ impl Call {
     pub(super) fn on_message(&mut self, message: &[u8], stats: &CallStats) {
         self.mark_reported(stats);
         self.message_deadline = None;
+        self.upload = None;
         self.request_bytes = message.len();
         stats.on_received(self.method, message.len());
         self.origin.key.set(stats.usage.key_of(self.method, message));
@@ -212,6 +231,12 @@ impl Call {
     pub(super) fn needs_message_deadline(&self) -> bool {
         let has_partial_message = self.inbox.len() > self.inbox_read;
         self.kind == MethodKind::Streaming && has_partial_message && self.message_deadline.is_none()
+    }
+
+    /// Returns the progress of the incomplete request message and the memory of the call in bytes, if there is one.
+    pub(super) fn upload(&self) -> Option<(Upload, usize)> {
+        let is_incomplete = self.phase == CallPhase::Receiving || self.inbox.len() > self.inbox_read;
+        Some((self.upload.filter(|_| is_incomplete)?, self.accounted_bytes))
     }
 
     /// Returns whether the incomplete message has made progress since the previous call of this method.

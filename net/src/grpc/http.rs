@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
-use super::call::CallHandle;
+use super::call::{CallHandle, Upload};
 use crate::h2::Http2Connection;
 use crate::h2::abuse::MESSAGE_PROGRESS_BYTES_MIN;
 use crate::hpack::{FieldList, FieldName};
@@ -117,6 +118,7 @@ struct PendingRequest {
     accounted_bytes: usize,
     /// The length of the body when its progress was last checked.
     checked_len: usize,
+    upload: Upload,
     /// Whether the stream has had a turn since the last part of the response was sent.
     is_writable: bool,
     /// The task that produces the response. It is woken by a turn and by the end of the request.
@@ -133,7 +135,13 @@ impl Drop for PendingRequest {
 
 impl HttpRequests {
     /// Adds a request whose headers have arrived. `is_complete` is true if it has no body.
-    pub(super) fn begin(&mut self, request: HttpRequest, is_complete: bool, http: &mut Http2Connection) {
+    pub(super) fn begin(
+        &mut self,
+        now: Instant,
+        request: HttpRequest,
+        is_complete: bool,
+        http: &mut Http2Connection,
+    ) {
         let (call, accounted_bytes) = (request.call, request.header_bytes());
         http.account_memory(accounted_bytes, 0);
         let request = Some(request);
@@ -142,6 +150,7 @@ impl HttpRequests {
             is_complete,
             accounted_bytes,
             checked_len: 0,
+            upload: Upload::new(now),
             is_writable: true,
             task: None,
         };
@@ -155,6 +164,7 @@ impl HttpRequests {
     /// treated as complete so that the caller can reject it.
     pub(super) fn on_data(
         &mut self,
+        now: Instant,
         call: CallHandle,
         payload: &[u8],
         is_end: bool,
@@ -163,6 +173,9 @@ impl HttpRequests {
     ) {
         let Some(pending) = self.pending.get_mut(&call.to_u64()) else { return };
         let Some(request) = pending.request.as_mut().filter(|_| !pending.is_complete) else { return };
+        if !payload.is_empty() {
+            pending.upload.advanced_at = now;
+        }
         let capacity = request.body.capacity();
         request.body.extend_from_slice(payload);
         let added = request.body.capacity() - capacity;
@@ -177,6 +190,12 @@ impl HttpRequests {
     /// Returns the memory that is accounted for a request in bytes, or `None` if it has ended.
     pub(super) fn memory_bytes(&self, call: CallHandle) -> Option<usize> {
         self.pending.get(&call.to_u64()).map(|pending| pending.accounted_bytes)
+    }
+
+    /// Returns the progress of a body that has not ended, and the memory of its request in bytes.
+    pub(super) fn upload(&self, call: CallHandle) -> Option<(Upload, usize)> {
+        let pending = self.pending.get(&call.to_u64()).filter(|pending| !pending.is_complete)?;
+        Some((pending.upload, pending.accounted_bytes))
     }
 
     /// Returns whether the body of a request has not ended.

@@ -10,8 +10,9 @@
 //!
 //! A caller that holds memory for its client, as the JSON gateway does, adds it to the call with
 //! [`LocalCall::charge`], and its work with [`LocalCall::charge_work`]. If the memory limit is exceeded, a
-//! call of the client that holds the most is *evicted*. A response message is held in full, so the service layer
-//! can [delay](LocalServer::delay_large_responses) a large one until there is memory for it.
+//! call whose [upload](LocalCall::set_upload_len) is silent, or else one of the client that holds the most, is *evicted*. A
+//! response message is held in full, so the service layer can [delay](LocalServer::delay_large_responses) a large one
+//! until there is memory for it.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -39,6 +40,9 @@ pub const LOCAL_CALL_ID: CallHandle = CallHandle::from_u64(1);
 
 /// Estimated memory of a queued message in addition to its contents, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
+
+/// A response message is assumed to have a key-value pair in this many bytes, unless their number is known.
+const ASSUMED_PAIR_BYTES: u64 = 128;
 
 const MEMORY_FULL_TEXT: &str = "etcdserver: the call was ended because the server holds too much \
      memory for its clients; retry later, or request less data at a time; a write may still take effect";
@@ -127,6 +131,12 @@ struct Shared {
     input_bytes: usize,
     /// Whether either of these has grown since the service layer last compared it with the memory limit.
     is_charge_unchecked: bool,
+    /// See [`LocalCall::set_upload_len`].
+    upload_len: Option<usize>,
+    /// The time of the first turn after `upload_len` last changed, or `None` before that turn.
+    upload_advanced_at: Option<Instant>,
+    /// Whether the caller has called [`LocalCall::mark_scrape`].
+    is_scrape: bool,
     /// The units of work that the caller has done since the last turn.
     caller_work: u32,
     /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
@@ -259,6 +269,22 @@ impl LocalCall {
         }
     }
 
+    /// Records that the caller waits for its client to continue a request of which `len` bytes have arrived. `None`
+    /// means that the caller is not reading a request, so the client is not to blame for a pause.
+    pub fn set_upload_len(&self, len: Option<usize>) {
+        let mut shared = self.shared.borrow_mut();
+        if len != shared.upload_len {
+            shared.upload_len = len;
+            shared.upload_advanced_at = None;
+            shared.wake_server();
+        }
+    }
+
+    /// Records that the call carries the charges for a scrape of the metrics, which a lack of memory should not end.
+    pub fn mark_scrape(&self) {
+        self.shared.borrow_mut().is_scrape = true;
+    }
+
     /// Charges `units` of work, of about 100 ns each, that the caller does for its client.
     /// [`Self::poll_charged`] then waits until it is that client's turn.
     pub fn charge_work(&self, units: u32) {
@@ -348,12 +374,15 @@ impl Drop for LocalCall {
 /// The stage of a response message of more than [`UNREAD_BYTES_MAX`] bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LargeResponse {
-    /// The message waits for this many bytes of memory.
-    Delayed(usize),
+    /// The message waits for memory.
+    Delayed {
+        /// The length of the message in bytes.
+        len: usize,
+        /// The number of its key-value pairs, which may be an estimate.
+        pair_count: usize,
+    },
     /// The message is being assembled or converted.
     Building {
-        /// The number of its bytes that the caller has yet to take.
-        len: usize,
         /// Whether it belongs to a stream, whose client can hold up this stage by not reading.
         is_streamed: bool,
     },
@@ -382,6 +411,8 @@ pub struct LocalServer {
     message_count: u64,
     wants_writable: bool,
     delays_large_responses: bool,
+    /// The number of key-value pairs in the current message.
+    pair_count: u64,
     /// Whether the current message waits for [`LocalServer::allow_response`].
     is_delayed: bool,
     /// Whether the call was aborted and [`Event::Cancelled`] has not been returned yet.
@@ -430,6 +461,7 @@ impl LocalServer {
             message_count: 0,
             wants_writable: false,
             delays_large_responses: false,
+            pair_count: 0,
             is_delayed: false,
             is_cancel_pending: false,
         };
@@ -467,20 +499,26 @@ impl LocalServer {
     pub fn large_response(&self) -> Option<LargeResponse> {
         let shared = self.shared.borrow();
         let is_converted = shared.caller_bytes > UNREAD_BYTES_MAX && self.sent_bytes > 0;
-        let building = |len| LargeResponse::Building { len, is_streamed: !shared.is_unary };
+        let building = LargeResponse::Building { is_streamed: !shared.is_unary };
         if !self.delays_large_responses {
             None
         } else if shared.stored.len() > UNREAD_BYTES_MAX {
             Some(LargeResponse::Sending)
         } else if self.call.message_left > 0 && !self.is_delayed {
-            Some(building(self.partial.len() + self.call.message_left as usize))
+            Some(building)
         } else if is_converted || shared.responses.bytes > UNREAD_BYTES_MAX {
             // The caller of a stream converts a message only when its client has taken the previous one.
             let is_only_message = !self.is_live() && self.message_count == 1;
-            Some(if is_only_message { building(shared.responses.bytes) } else { LargeResponse::Sending })
+            Some(if is_only_message { building } else { LargeResponse::Sending })
         } else {
-            self.is_delayed.then_some(LargeResponse::Delayed(self.call.message_left as usize))
+            let (len, pair_count) = (self.call.message_left as usize, self.pair_count as usize);
+            self.is_delayed.then_some(LargeResponse::Delayed { len, pair_count })
         }
+    }
+
+    /// Sets the number of key-value pairs in the message that [`Self::begin_message`] has just started.
+    pub fn set_pair_count(&mut self, count: u64) {
+        self.pair_count = count;
     }
 
     /// Lets a [delayed](LargeResponse::Delayed) response be built. If `has_waited` is set, the call counts as slowed down.
@@ -492,12 +530,24 @@ impl LocalServer {
         self.shared.borrow_mut().wake_server();
     }
 
-    /// Returns whether the caller holds memory until its client has sent the rest of a request or has read a response.
-    pub fn awaits_client(&self) -> bool {
-        let shared = self.shared.borrow();
-        self.call.phase == CallPhase::Receiving
-            || shared.input_bytes > UNREAD_BYTES_MAX
-            || !shared.stored.is_empty()
+    /// Returns whether the caller holds a response until its client has read it.
+    pub fn awaits_reader(&self) -> bool {
+        !self.shared.borrow().stored.is_empty()
+    }
+
+    /// Returns whether the caller waits for the rest of a request.
+    pub fn has_upload(&self) -> bool {
+        self.shared.borrow().upload_len.is_some()
+    }
+
+    /// Returns the time since which the caller has been waiting for the next part of a request.
+    pub fn upload_advanced_at(&self) -> Option<Instant> {
+        self.shared.borrow().upload_advanced_at.filter(|_| self.has_upload())
+    }
+
+    /// Returns whether the caller has called [`LocalCall::mark_scrape`] since the previous call of this method.
+    pub fn take_scrape_mark(&mut self) -> bool {
+        std::mem::take(&mut self.shared.borrow_mut().is_scrape)
     }
 
     /// Starts a turn of `units` units of work after the call was taken from [`ReadyCalls`]. The work that the
@@ -523,6 +573,7 @@ impl LocalServer {
             return Some(Event::Cancelled { call });
         }
         let mut shared = self.shared.borrow_mut();
+        shared.upload_advanced_at.get_or_insert(now);
         let has_input = !shared.requests.messages.is_empty() || shared.half_closed && !self.call.half_closed;
         let is_started = shared.is_starting || has_input;
         shared.is_starting = false;
@@ -604,6 +655,7 @@ impl LocalServer {
         }
         assert!(self.call.message_left == 0, "the previous message is incomplete");
         self.call.message_left = len;
+        self.pair_count = len / ASSUMED_PAIR_BYTES;
         self.is_delayed = self.delays_large_responses && len > UNREAD_BYTES_MAX as u64;
         self.call.on_response(len, &self.stats);
         if len == 0 {

@@ -18,7 +18,7 @@ use crate::authn::{Credentials, Identity};
 use crate::calls::leader_check::LeaderCheck;
 use crate::calls::table::{CallState, Calls, Wait};
 use crate::config::Config;
-use crate::connections::{Connections, ServedConnection, Transport};
+use crate::connections::{Connections, ServedConnection, Transport, Victims};
 use crate::error::RpcError;
 use crate::forward::{
     CallHead, ForwardedCall, ForwardedIdentity, ForwardedResponse, Forwarder, ResponseBatch,
@@ -243,9 +243,13 @@ impl OpenCalls {
     #[inline]
     pub(crate) fn balance_memory(&mut self) {
         while let Some(victims) = self.connections.choose_victims() {
-            for conn in victims {
+            for &conn in victims.conns() {
                 let mut connection = self.connections.take(conn).expect("a victim is in the table");
-                self.connections.admission_mut().shrink(conn, &mut connection);
+                let admission = self.connections.admission_mut();
+                match victims {
+                    Victims::Silent(_) => admission.end_silent_uploads(conn, &mut connection),
+                    Victims::Largest(_) => admission.shrink(conn, &mut connection),
+                }
                 self.restore(conn, connection);
             }
         }

@@ -180,6 +180,9 @@ impl Responder {
             server.finish(call, &Status::OK);
             return None;
         }
+        if let Transport::Local(local, _) = server {
+            local.set_pair_count(encoder.pair_count());
+        }
         if let Some(stages) = server.timings(call) {
             stages.is_downloading = true;
         }

@@ -7,6 +7,7 @@
 //! charged on their frontend thread.
 
 use core::net::SocketAddr;
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,17 +21,29 @@ use storage::seeded;
 
 use super::connection::{Input, ServedConnection, Table};
 use super::transport::Transport;
+use super::uploads::{Uploads, silent_uploads};
 use crate::config::Config;
 use crate::ids::{ClientId, ConnId};
 use crate::limits::clients::Clients;
 use crate::limits::cpu::{CpuShares, InputTurn};
-use crate::limits::large_responses::LargeResponses;
+use crate::limits::large_responses::{LargeResponses, peak_bytes};
 use crate::limits::memory::{Holder, MemoryAccount, SILENCE_TIME};
 
 /// The message of a call that is ended to free memory.
 const LIMIT_MESSAGE: &str = "etcdserver: clients hold too much memory, and this client holds the most; \
     reduce its watchers and concurrent requests, or give the member more memory (see \
     --kontiki-client-memory-bytes); a write may still take effect";
+
+/// The message of a call that is ended to free memory because its upload is silent.
+const SILENT_MESSAGE: &str = "etcdserver: clients hold too much memory, and the rest of this request has not \
+    arrived; retry it";
+
+/// The memory of this many of the newest scrapes of a thread does not count towards the limit, so they are never ended.
+/// Older ones count, because a client could otherwise leave any number unread. A scrape over HTTP/2 takes two places.
+const EXEMPT_SCRAPES_MAX: usize = 16;
+
+/// The HTTP/2 connection of a scrape is exempt only while it holds at most this many bytes, as one that does nothing else.
+const EXEMPT_CONNECTION_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of rejections that are kept for the log between two timer ticks.
 const REJECTIONS_MAX: usize = 1024;
@@ -50,6 +63,24 @@ const TURN_UNITS_MIN: u64 = 32;
 /// The number of bytes of input for which it asks for one more unit. Small requests are the most expensive.
 const INPUT_BYTES_PER_UNIT: usize = 4;
 
+/// The connections that must give up memory next.
+#[derive(Debug)]
+pub(crate) enum Victims {
+    /// A connection that must [end silent uploads](Admission::end_silent_uploads).
+    Silent(ConnId),
+    /// Connections of the largest client, which must [shrink](Admission::shrink).
+    Largest(Vec<ConnId>),
+}
+
+impl Victims {
+    pub(crate) fn conns(&self) -> &[ConnId] {
+        match self {
+            Victims::Silent(conn) => std::slice::from_ref(conn),
+            Victims::Largest(conns) => conns,
+        }
+    }
+}
+
 /// The shares of the clients of one thread.
 #[derive(Debug)]
 pub struct Admission {
@@ -57,6 +88,9 @@ pub struct Admission {
     memory: MemoryAccount,
     pub(crate) cpu: CpuShares,
     large_responses: LargeResponses,
+    uploads: Uploads,
+    /// The exempt scrapes with their memory in bytes, oldest first.
+    exempt_scrapes: VecDeque<(ConnId, usize)>,
     /// The units of work that all input has taken.
     input_units: u64,
     /// The part of them by which requests, which cannot be divided, have exceeded a turn.
@@ -75,11 +109,17 @@ pub struct Admission {
 
 impl Admission {
     pub(super) fn new(config: &Config) -> Admission {
+        let memory = MemoryAccount::new(Arc::clone(&config.client_memory));
         Admission {
             clients: Clients::default(),
-            memory: MemoryAccount::new(Arc::clone(&config.client_memory)),
             cpu: CpuShares::new(config.input_units),
-            large_responses: LargeResponses::default(),
+            large_responses: LargeResponses::new(
+                Arc::clone(&config.client_memory.large_responses),
+                memory.thread(),
+            ),
+            memory,
+            uploads: Uploads::default(),
+            exempt_scrapes: VecDeque::new(),
             input_units: 0,
             excess_units: 0,
             evictions_left: EVICTED_CALLS_MAX,
@@ -127,7 +167,12 @@ impl Admission {
 
     /// Returns the exact number of bytes that are charged to the clients of this thread.
     pub(crate) fn accounted_bytes(&self) -> usize {
-        self.memory.bytes()
+        self.memory.bytes() + self.exempt_scrapes.iter().map(|(_, bytes)| bytes).sum::<usize>()
+    }
+
+    /// Returns the memory of this thread's silent uploads in bytes.
+    pub(super) fn silent_upload_bytes(&self) -> usize {
+        self.uploads.silent_bytes()
     }
 
     /// Returns when the next iteration is needed, even if nothing happens. This leaves out the shares of time.
@@ -138,19 +183,34 @@ impl Admission {
             .or_now(!self.resumed.is_empty() || self.evictions_left == 0)
     }
 
-    /// Returns whether responses wait for memory, which other threads may free.
+    /// Returns whether there are uploads, of whose silence the other threads must learn.
     pub(crate) fn needs_ticks(&self) -> bool {
-        self.large_responses.has_waiting()
+        !self.uploads.is_empty()
     }
 
     /// Begins an event-loop iteration. If `is_congested` is set, the clients get no new shares of its time.
     #[inline]
-    pub(super) fn begin_iteration(&mut self, now: Instant, is_congested: bool) {
+    pub(super) fn begin_iteration(&mut self, now: Instant, is_congested: bool, table: &mut Table) {
         self.now = now;
         self.evictions_left = EVICTED_CALLS_MAX;
         if !is_congested {
             self.cpu.begin_iteration();
         }
+        if !self.uploads.is_empty() {
+            self.check_uploads(table);
+        }
+        while self.exempt_scrapes.len() > EXEMPT_SCRAPES_MAX
+            && let Some((conn, _)) = self.exempt_scrapes.pop_front()
+        {
+            let connection = &mut table[conn.0];
+            connection.share.is_exempt = false;
+            self.account(conn, connection);
+        }
+    }
+
+    fn check_uploads(&mut self, table: &mut Table) {
+        self.uploads.check(self.now, table);
+        self.memory.report_silent(self.uploads.silent_bytes());
     }
 
     /// Makes a new connection one of its client.
@@ -225,6 +285,9 @@ impl Admission {
     ) {
         self.now = now;
         connection.share.active_at = Some(now);
+        if connection.share.input != Input::Open {
+            connection.share.resumed_at = Some(now);
+        }
         connection.share.input = Input::Open;
         connection.share.slowed_by = None;
         let left = connection.server.work_left().map_or(turn.units, |left| *left);
@@ -269,33 +332,83 @@ impl Admission {
         if connection.share.is_released {
             return;
         }
+        self.uploads.update(conn, connection);
         let unanswered_bytes = match &connection.server {
             Transport::Http2(server) => server.unanswered_bytes(),
-            Transport::Local(..) => {
-                self.account_large_response(conn, connection);
-                0
-            }
+            Transport::Local(..) => return self.account_local(conn, connection),
             Transport::Frontend(_) => return,
         };
-        self.record(connection, connection.server.memory_bytes(), unanswered_bytes);
+        let bytes = connection.server.memory_bytes();
+        let counted_bytes = self.counted_bytes(conn, connection, bytes, EXEMPT_CONNECTION_BYTES_MAX);
+        self.record(connection, counted_bytes, unanswered_bytes);
         if connection.share.input == Input::AwaitsAnswers && !self.must_answer_first(connection) {
             connection.share.input = Input::Open;
             self.pause(conn, connection, TURN_UNITS_MIN);
         }
     }
 
-    /// Records the stage of a local call's large response. A new one is allowed or made to wait.
-    fn account_large_response(&mut self, conn: ConnId, connection: &mut ServedConnection) {
+    /// Makes a connection the newest of the exempt scrapes.
+    pub(super) fn exempt_scrape(&mut self, conn: ConnId, connection: &mut ServedConnection) {
+        if std::mem::replace(&mut connection.share.is_exempt, !connection.share.is_released) {
+            self.exempt_scrapes.retain(|(scrape, _)| *scrape != conn);
+        }
+        if connection.share.is_exempt {
+            self.exempt_scrapes.push_back((conn, 0));
+        }
+    }
+
+    /// Returns the part of the `bytes` of a connection that counts towards the limit. That is nothing for an exempt
+    /// scrape that holds at most `exempt_bytes_max`.
+    #[inline]
+    fn counted_bytes(
+        &mut self,
+        conn: ConnId,
+        connection: &ServedConnection,
+        bytes: usize,
+        exempt_bytes_max: usize,
+    ) -> usize {
+        if !connection.share.is_exempt {
+            return bytes;
+        }
+        let exempt_bytes = if bytes <= exempt_bytes_max { bytes } else { 0 };
+        let entry = self.exempt_scrapes.iter_mut().rfind(|(scrape, _)| *scrape == conn);
+        entry.expect("an exempt scrape is in the list").1 = exempt_bytes;
+        bytes - exempt_bytes
+    }
+
+    /// Charges the memory of a local call, and records the stage of its large response. A new one is allowed or made to
+    /// wait.
+    fn account_local(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         let Some(client) = self.client_of(connection) else { return };
+        let bytes = connection.server.memory_bytes();
         let ServedConnection { server: Transport::Local(server, _), share, .. } = connection else { return };
+        let (is_scrape, is_converted) = (server.take_scrape_mark(), server.awaits_reader());
         let (stage, active_at) = (server.large_response(), share.active_at.unwrap_or(self.now));
-        self.large_responses.record(self.now, client, conn, stage, active_at);
-        if let Some(LargeResponse::Delayed(len)) = stage
+        if is_scrape {
+            self.exempt_scrape(conn, connection);
+        }
+        // Other threads must see the charge before its reservation is lowered.
+        let counted_bytes = self.counted_bytes(conn, connection, bytes, usize::MAX);
+        self.record(connection, counted_bytes, 0);
+        let share = &mut connection.share;
+        match stage {
+            Some(LargeResponse::Building { is_streamed }) => {
+                share.has_large_response = true;
+                self.large_responses.on_building(self.now, conn, bytes, is_streamed);
+            }
+            Some(LargeResponse::Sending) => {
+                share.has_large_response = true;
+                self.large_responses.on_sending(active_at, conn, bytes, is_converted);
+            }
+            _ if std::mem::take(&mut share.has_large_response) => self.large_responses.remove(conn),
+            _ => {}
+        }
+        if let Some(LargeResponse::Delayed { len, pair_count }) = stage
             && !share.awaits_memory
         {
-            if self.large_responses.start(self.now, client, conn, len, self.memory.free()) {
-                server.allow_response(false);
-                self.large_responses.record(self.now, client, conn, server.large_response(), active_at);
+            let peak_bytes = peak_bytes(len, pair_count);
+            if self.large_responses.start(self.now, client, conn, peak_bytes, || self.memory.free()) {
+                self.allow_response(conn, connection, false);
             } else {
                 share.awaits_memory = true;
             }
@@ -305,17 +418,23 @@ impl Admission {
     /// Lets the large responses be built that need not wait any longer.
     #[inline]
     pub(super) fn allow_large_responses(&mut self, table: &mut Table) {
-        while self.large_responses.has_waiting()
-            && let Some(conn) = self.large_responses.pop(self.now, self.memory.free())
-        {
-            if let Some(connection) = table.get_mut(conn.0)
-                && let Transport::Local(server, _) = &mut connection.server
-            {
-                server.allow_response(true);
-                connection.share.awaits_memory = false;
-                self.account(conn, connection);
-            }
+        while self.large_responses.has_waiting() {
+            let is_open = |conn| is_charged(table, conn);
+            let Some(conn) = self.large_responses.pop(self.now, is_open, || self.memory.free()) else {
+                break;
+            };
+            self.allow_response(conn, &mut table[conn.0], true);
         }
+    }
+
+    fn allow_response(&mut self, conn: ConnId, connection: &mut ServedConnection, has_waited: bool) {
+        let Transport::Local(server, _) = &mut connection.server else {
+            unreachable!("only the response of a local call is delayed")
+        };
+        server.allow_response(has_waited);
+        connection.share.awaits_memory = false;
+        connection.share.has_large_response = true;
+        self.account(conn, connection);
     }
 
     #[inline]
@@ -334,19 +453,27 @@ impl Admission {
     /// Sets all charges of a connection to zero.
     fn release(&mut self, conn: ConnId, connection: &mut ServedConnection) {
         self.record(connection, 0, 0);
-        if let Some(client) = self.client_of(connection) {
-            self.large_responses.record(self.now, client, conn, None, self.now);
+        if std::mem::take(&mut connection.share.has_large_response) {
+            self.large_responses.remove(conn);
+        }
+        if std::mem::take(&mut connection.share.is_exempt) {
+            self.exempt_scrapes.retain(|(scrape, _)| *scrape != conn);
         }
     }
 
-    /// If the memory limit is exceeded and this thread must act, returns the connections of the largest client that
-    /// must [shrink](Admission::shrink) next.
+    /// If the memory limit is exceeded and this thread must act, returns the connections that must give up memory next.
     #[inline]
-    pub(super) fn choose_victims(&mut self, table: &Table) -> Option<Vec<ConnId>> {
+    pub(super) fn choose_victims(&mut self, table: &mut Table) -> Option<Victims> {
         if !self.memory.is_exceeded() || self.evictions_left == 0 {
             return None;
         }
         seeded!(IgnoreMemoryLimit, return None);
+        self.check_uploads(table);
+        let silent = std::iter::from_fn(|| self.uploads.pop_silent()).find(|conn| is_charged(table, *conn));
+        if let Some(conn) = silent {
+            return Some(Victims::Silent(conn));
+        }
+        self.memory.report_silent(0);
         let largest =
             self.memory.choose_client(self.clients.iter().map(|client| (client.id, &client.memory)))?;
         let holders = table.iter().filter(|(_, connection)| connection.share.memory_bytes > 0);
@@ -355,21 +482,49 @@ impl Admission {
             seeded!(ShrinkAnyConnection, return Some(Holder { is_silent: false, bytes: usize::MAX, id }));
             seeded!(ShrinkLargestConnection, return Some(Holder { is_silent: false, bytes, id }));
             (self.client_of(connection) == Some(largest)).then(|| Holder {
-                is_silent: self.is_silent(connection),
+                is_silent: self.is_unread(connection),
                 bytes,
                 id,
             })
         });
         let victims = self.memory.choose_victims(holders);
         assert!(!victims.is_empty(), "{largest:?} holds memory on a connection that is in use");
-        Some(victims.into_iter().map(ConnId).collect())
+        Some(Victims::Largest(victims.into_iter().map(ConnId).collect()))
     }
 
-    fn is_silent(&self, connection: &ServedConnection) -> bool {
+    /// Returns whether a connection holds a JSON response that its client has stopped reading.
+    fn is_unread(&self, connection: &ServedConnection) -> bool {
         let share = &connection.share;
         share.input == Input::Open
             && share.active_at.is_some_and(|at| self.now >= at + SILENCE_TIME)
-            && connection.server.awaits_client()
+            && matches!(&connection.server, Transport::Local(server, _) if server.awaits_reader())
+    }
+
+    /// Frees a part of the memory of a connection by ending the uploads that have been silent for the longest time. The
+    /// caller must release the aborted calls.
+    pub(crate) fn end_silent_uploads(&mut self, conn: ConnId, connection: &mut ServedConnection) {
+        let mut uploads = silent_uploads(self.now, connection);
+        uploads.sort_by_key(|(since, ..)| Reverse(*since));
+        if let Transport::Http2(server) = &mut connection.server {
+            let status = Status::new(Code::ResourceExhausted, SILENT_MESSAGE);
+            let mut wanted_bytes = connection.share.memory_bytes.div_ceil(SHRINK_DIVISOR);
+            while wanted_bytes > 0
+                && self.evictions_left > 0
+                && let Some((_, bytes, call)) = uploads.pop()
+            {
+                server.abort_upload(call, &status);
+                wanted_bytes = wanted_bytes.saturating_sub(bytes);
+                self.evictions_left -= 1;
+            }
+        } else if uploads.pop().is_some() {
+            self.evict(conn, connection);
+        }
+        // Other threads must see that the memory is free before they stop counting on it.
+        self.account(conn, connection);
+        if let Some(&(since, ..)) = uploads.last() {
+            self.uploads.push_silent(conn, since, uploads.iter().map(|(_, bytes, _)| bytes).sum());
+        }
+        self.memory.report_silent(self.uploads.silent_bytes());
     }
 
     /// Frees a part of the memory of a connection by ending its largest calls, or else evicts it. The caller must release
@@ -390,15 +545,20 @@ impl Admission {
             Transport::Local(..) | Transport::Frontend(_) => {}
         }
         if connection.server.memory_bytes() > target_bytes {
-            // The bytes are subtracted before the event loop closes the connection, so that no other client
-            // suffers for them.
-            self.release(conn, connection);
-            connection.share.is_released = true;
-            connection.server.evict();
-            match connection.server {
-                Transport::Local(..) => self.record_rejection(abuse::MEMORY_FULL_ALL, connection.remote),
-                _ => self.evicted.push_back(conn),
-            }
+            self.evict(conn, connection);
+        }
+    }
+
+    /// Ends all calls of a connection.
+    fn evict(&mut self, conn: ConnId, connection: &mut ServedConnection) {
+        // The bytes are subtracted before the event loop closes the connection, so that no other client
+        // suffers for them.
+        self.release(conn, connection);
+        connection.share.is_released = true;
+        connection.server.evict();
+        match connection.server {
+            Transport::Local(..) => self.record_rejection(abuse::MEMORY_FULL_ALL, connection.remote),
+            _ => self.evicted.push_back(conn),
         }
     }
 
@@ -407,4 +567,9 @@ impl Admission {
     pub(super) fn client_of(&self, connection: &ServedConnection) -> Option<ClientId> {
         connection.share.client.map(|client| self.clients[client].id)
     }
+}
+
+/// Returns whether a connection has been neither closed nor evicted.
+fn is_charged(table: &Table, conn: ConnId) -> bool {
+    table.get(conn.0).is_some_and(|connection| !connection.share.is_released)
 }

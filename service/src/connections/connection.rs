@@ -62,8 +62,16 @@ pub(super) struct Share {
     pub slowed_by: Option<Resource>,
     /// The last time at which input was handled.
     pub active_at: Option<Instant>,
+    /// The last time at which input was resumed after a pause.
+    pub resumed_at: Option<Instant>,
+    /// Whether [`Uploads`](super::uploads::Uploads) checks the connection.
+    pub is_uploading: bool,
     /// Whether this is a local call whose large response waits to be built.
     pub awaits_memory: bool,
+    /// Whether this is a local call whose large response is being built or sent.
+    pub has_large_response: bool,
+    /// Whether this is among the newest scrapes, whose memory does not count towards the limit.
+    pub is_exempt: bool,
     /// Whether the connection has been evicted or closed, and is no longer charged for memory.
     pub is_released: bool,
 }

@@ -11,6 +11,7 @@ use net::hpack::encode::Field;
 
 use super::Connections;
 use crate::ids::ConnId;
+use crate::limits::memory::is_scrape;
 
 /// The HTTP requests of one HTTP/2 connection. All methods do nothing if the connection has closed.
 #[derive(Debug)]
@@ -22,7 +23,14 @@ pub struct HttpConnection<'a> {
 impl HttpConnection<'_> {
     /// Returns the next request. The caller must end its response with [`HttpConnection::end_response`].
     pub fn poll_request(&mut self) -> Option<grpc::HttpRequest> {
-        self.connections.http2(self.conn)?.poll_http_request()
+        let Connections { conns, admission, .. } = self.connections;
+        let connection = conns.get_mut(self.conn.0)?;
+        let request = connection.server.http2()?.poll_http_request()?;
+        if is_scrape(&request.target) {
+            admission.exempt_scrape(self.conn, connection);
+            admission.account(self.conn, connection);
+        }
+        Some(request)
     }
 
     /// Starts a response by sending its status and headers.

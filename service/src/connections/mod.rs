@@ -10,6 +10,7 @@ mod local;
 mod member_call;
 mod transport;
 pub(crate) mod turn;
+mod uploads;
 
 use core::net::SocketAddr;
 use std::rc::Rc;
@@ -26,6 +27,7 @@ use crate::forward::{FrontendServer, ResponseBatch};
 use crate::ids::{ClientId, ConnId, Key, Source};
 use crate::limits::cpu::InputTurn;
 pub use admission::Admission;
+pub(crate) use admission::Victims;
 pub(crate) use connection::ServedConnection;
 use connection::{Input, Table};
 pub use http::HttpConnection;
@@ -336,17 +338,23 @@ impl Connections {
     }
 
     /// Returns the client of each HTTP/2 connection and local call, with the bytes that it holds now. It
-    /// leaves out the member's own calls and the connections that have been evicted or closed.
+    /// leaves out the member's own calls, exempt scrapes and the connections that have been evicted or closed.
     pub fn holdings(&self) -> impl Iterator<Item = (ClientId, usize)> {
         let is_held = |connection: &&ServedConnection| {
             !(connection.is_member
                 || connection.share.is_released
+                || connection.share.is_exempt && connection.share.memory_bytes == 0
                 || matches!(connection.server, Transport::Frontend(_)))
         };
         self.iter().map(|(_, connection)| connection).filter(is_held).map(|connection| {
             let client = self.admission.client_of(connection).unwrap_or(connection.base_client);
             (client, connection.server.memory_bytes())
         })
+    }
+
+    /// Returns the memory of this thread's silent uploads in bytes, as the other threads know it.
+    pub fn silent_upload_bytes(&self) -> usize {
+        self.admission.silent_upload_bytes()
     }
 
     /// Returns the client to which a connection is charged, or `None` if it is closed or not charged.
@@ -374,7 +382,7 @@ impl Connections {
     #[inline]
     pub(crate) fn begin_iteration(&mut self, now: Instant, is_congested: bool) {
         self.call_stats.advance(now);
-        self.admission.begin_iteration(now, is_congested);
+        self.admission.begin_iteration(now, is_congested, &mut self.conns);
     }
 
     /// Gives a paused connection its `turn`.
@@ -468,7 +476,7 @@ impl Connections {
 
     /// Returns the connections that must give up memory next, if there are any. No connection may be in use.
     #[inline]
-    pub(crate) fn choose_victims(&mut self) -> Option<Vec<ConnId>> {
-        self.admission.choose_victims(&self.conns)
+    pub(crate) fn choose_victims(&mut self) -> Option<Victims> {
+        self.admission.choose_victims(&mut self.conns)
     }
 }

@@ -338,11 +338,12 @@ impl Transport {
         }
     }
 
-    /// Returns whether memory is held until the client has completed a request or has read a JSON response.
-    pub(crate) fn awaits_client(&self) -> bool {
+    /// Returns whether the server may be waiting for the rest of a request.
+    #[inline]
+    pub(crate) fn may_have_uploads(&self) -> bool {
         match self {
-            Http2(server) => server.has_incomplete_request(),
-            Local(local, _) => local.awaits_client(),
+            Http2(server) => server.may_have_uploads(),
+            Local(local, _) => local.has_upload(),
             Frontend(_) => false,
         }
     }

@@ -12,6 +12,7 @@ use std::future::poll_fn;
 use net::grpc::{LocalCall, Status};
 
 use super::gateway::{self, GatewayResponse, Host};
+use crate::limits::memory::is_scrape;
 
 /// The fixed cost of a request, in units of work. It includes a remainder that a [`WorkMeter`] has not
 /// charged.
@@ -46,7 +47,7 @@ pub(super) struct RequestCall {
 }
 
 impl RequestCall {
-    /// Charges a request whose line and headers have `head_len` bytes, and waits for the turn of its client.
+    /// Charges a request for `target` whose line and headers have `head_len` bytes, and waits for the turn of its client.
     /// `body_bytes` is the memory of a body that has already arrived.
     ///
     /// # Errors
@@ -54,10 +55,14 @@ impl RequestCall {
     /// Fails if the request is evicted in the meantime.
     pub(super) async fn admit(
         host: &impl Host,
+        target: &str,
         head_len: usize,
         body_bytes: usize,
     ) -> Result<RequestCall, Status> {
         let call = host.open_request();
+        if is_scrape(target) && body_bytes == 0 {
+            call.mark_scrape();
+        }
         let base_bytes = TASK_BYTES + head_len;
         call.charge(base_bytes);
         call.charge_input(body_bytes);
@@ -96,6 +101,8 @@ impl RequestCall {
     /// Fails if the request is evicted in the meantime.
     pub(super) async fn admit_scrape<H: Host>(&self, host: &H) -> Result<H::Thread, Status> {
         let thread = host.wait_for_thread(&self.call).await;
+        // A flood of scrapes may have displaced this one from the exempt ones while it waited.
+        self.call.mark_scrape();
         self.call.charge(self.base_bytes + SCRAPE_BYTES);
         self.admit_report().await?;
         Ok(thread)

@@ -139,7 +139,7 @@ async fn respond<N: HttpBackend>(
     upgrade: &Cell<Option<(websocket::Upgrade, usize)>>,
 ) -> io::Result<hyper::Response<HttpBody<N::Host>>> {
     let (head, incoming) = request.into_parts();
-    let call = match RequestCall::admit(&backend.host(), head_len(&head), 0).await {
+    let call = match RequestCall::admit(&backend.host(), head.uri.path(), head_len(&head), 0).await {
         Ok(call) => call,
         Err(status) => return Ok(closing_response(gateway::call_error_response(&status), head.version)),
     };
@@ -197,10 +197,13 @@ pub async fn respond_http2<N: HttpBackend>(
     backend: &N,
 ) -> GatewayResponse<N::Host> {
     // The headers are charged to the connection, but the router may copy the target.
-    let call = match RequestCall::admit(&backend.host(), request.target.len(), body.capacity()).await {
-        Ok(call) => call,
-        Err(status) => return GatewayResponse::Complete(gateway::call_error_response(&status)),
-    };
+    let call =
+        match RequestCall::admit(&backend.host(), &request.target, request.target.len(), body.capacity())
+            .await
+        {
+            Ok(call) => call,
+            Err(status) => return GatewayResponse::Complete(gateway::call_error_response(&status)),
+        };
     let header = |name| request.header(name);
     let mut body = Http2Body { text: body, request: &call };
     let response =

@@ -1,89 +1,201 @@
 //! Decides when the JSON gateway may build a large response, which it holds in full.
 //!
-//! A response is built at once if it fits into the free memory several times. Otherwise it waits for the responses
-//! that will soon free theirs: any that is being built, and those of its own client while the client reads all of them.
-//! It waits for nothing else, so a client that does not read cannot hold it up. The memory limit deals with that client.
+//! A response is built at once if its [peak](peak_bytes) fits into the free memory. Otherwise it waits for the responses
+//! of all clients and threads that will free theirs: any that is being built, and the downloads that are advancing, if
+//! those hold enough to make room. It waits for downloads for at most [`DOWNLOAD_WAIT_MAX`], and for nothing else. It is
+//! then built, and calls are ended as usual if that exceeds the limit.
 //!
 //! Only the server decides how long it takes to build a unary response, which can be many seconds if it is short of CPU
 //! time. A streamed response also depends on its client, so others wait for it only briefly.
+//!
+//! The clients of a thread take turns, and so do the threads. They decide under one lock, so that two of them cannot
+//! take the same free memory. Responses of ordinary size never take that lock.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use net::grpc::local::LargeResponse;
 use storage::sched::Wakeup;
 
 use super::fair_queue::FairQueue;
 use super::memory::{FreeMemory, SILENCE_TIME};
 use crate::ids::{ClientId, ConnId};
 
-/// The conversion to JSON takes about this many times the length of a message, in addition to the message.
-const CONVERSION_FACTOR: usize = 3;
+/// Maximum time for which a response waits for downloads.
+const DOWNLOAD_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A response is built at once if it fits this many times, so that it leaves room for smaller ones.
-const FIT_FACTOR: usize = 2 * CONVERSION_FACTOR;
+/// The interval at which a thread checks its waiting responses, because other threads free memory without waking it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A response that is being assembled or converted.
-#[derive(Debug)]
-struct Building {
-    /// The length of the message in bytes.
-    len: usize,
-    /// The time from which other responses no longer wait for this one, if it is streamed.
+/// A response that can wait leaves the limit divided by this number for the other calls.
+const RESERVE_DIVISOR: usize = 8;
+
+/// The bytes that the field names and the decimal numbers of a key-value pair add to its JSON text.
+const PAIR_TEXT_BYTES: usize = 92;
+
+/// Returns the memory that a message of `len` bytes with `pair_count` key-value pairs needs while it is converted. The
+/// message and its text are then both held, and base64 makes keys and values a third longer.
+pub(crate) fn peak_bytes(len: usize, pair_count: usize) -> usize {
+    len + len.div_ceil(3) * 4 + pair_count * PAIR_TEXT_BYTES
+}
+
+/// A response that is being built or sent.
+#[derive(Clone, Copy, Debug, Default)]
+struct Response {
+    /// The memory that is charged for it, in bytes.
+    held_bytes: usize,
+    /// The memory that it will need before it is sent, in bytes.
+    peak_bytes: usize,
+    is_sending: bool,
+    /// The time from which others no longer wait for it. There is none while a unary response is being built.
     silent_at: Option<Instant>,
 }
 
-/// The large responses of one thread. Each is identified by its local call.
-#[derive(Debug, Default)]
-pub(crate) struct LargeResponses {
-    /// The delayed responses with their lengths in bytes. Some of them may have ended.
-    waiting: FairQueue<(ConnId, usize)>,
-    building: BTreeMap<u64, Building>,
-    /// The sum of [`Building::len`].
-    building_bytes: usize,
-    /// The responses that are being sent, each with the time at which its client last took a part.
-    sending: BTreeMap<(ClientId, u64), Instant>,
+/// A response that has not been allowed yet.
+#[derive(Clone, Copy, Debug)]
+struct Waiting {
+    conn: ConnId,
+    peak_bytes: usize,
+    since: Instant,
 }
 
-impl LargeResponses {
-    /// Records that the response of `conn` has reached `stage`, and that its caller was last active at `active_at`.
-    pub(crate) fn record(
-        &mut self,
-        now: Instant,
-        client: ClientId,
-        conn: ConnId,
-        stage: Option<LargeResponse>,
-        active_at: Instant,
-    ) {
-        let key = conn.0.to_u64();
-        let earlier = self.building.remove(&key).unwrap_or(Building { len: 0, silent_at: None });
-        self.building_bytes -= earlier.len;
-        self.sending.remove(&(client, key));
-        match stage {
-            Some(LargeResponse::Building { len, is_streamed }) => {
-                // A message that the caller has taken may still wait for a thread to convert it.
-                let len = len.max(earlier.len);
-                let silent_at = is_streamed.then(|| earlier.silent_at.unwrap_or(now + SILENCE_TIME));
-                self.building.insert(key, Building { len, silent_at });
-                self.building_bytes += len;
-            }
-            Some(LargeResponse::Sending) => _ = self.sending.insert((client, key), active_at),
-            Some(LargeResponse::Delayed(_)) | None => {}
+/// The large responses of all threads.
+#[derive(Debug, Default)]
+pub(crate) struct SharedResponses {
+    /// The responses by their thread and their local call.
+    responses: BTreeMap<(usize, u64), Response>,
+    /// The threads that have waiting responses in the order of their turns, each with the peak of its next one in bytes.
+    turns: Vec<(usize, usize)>,
+}
+
+/// The memory that the next response of a thread can have now, and what it can wait for.
+#[derive(Clone, Copy, Debug)]
+struct Outlook {
+    /// The largest peak that fits now, in bytes.
+    room_bytes: usize,
+    /// The largest peak for which it is of use to wait, in bytes.
+    expected_bytes: usize,
+    /// Whether any response is being built.
+    is_building: bool,
+}
+
+impl Outlook {
+    fn may_build(self, now: Instant, Waiting { peak_bytes, since, .. }: Waiting) -> bool {
+        let awaits_downloads = peak_bytes <= self.expected_bytes && now < since + DOWNLOAD_WAIT_MAX;
+        peak_bytes <= self.room_bytes || !(self.is_building || awaits_downloads)
+    }
+}
+
+impl SharedResponses {
+    /// Returns the outlook of a response before which come those of the first `turn` threads in `turns`.
+    fn outlook(&self, now: Instant, turn: usize, free: FreeMemory) -> Outlook {
+        let (mut free_bytes, mut advancing_bytes, mut is_building) = (free.bytes, 0, false);
+        for response in self.responses.values().filter(|it| it.silent_at.is_none_or(|at| now < at)) {
+            let reserved_bytes = response.peak_bytes.saturating_sub(response.held_bytes);
+            free_bytes = free_bytes.saturating_sub(reserved_bytes);
+            advancing_bytes += response.held_bytes + reserved_bytes;
+            is_building |= !response.is_sending;
+        }
+        // An earlier response that fits keeps its room, because its thread may not have noticed that yet.
+        let mut room_bytes = free_bytes.saturating_sub(free.limit_bytes / RESERVE_DIVISOR);
+        for &(_, peak_bytes) in &self.turns[..turn] {
+            room_bytes = room_bytes.checked_sub(peak_bytes).unwrap_or(room_bytes);
+        }
+        let expected_bytes = match (turn, advancing_bytes) {
+            (0, 0) => 0,
+            (0, _) => free_bytes + advancing_bytes,
+            _ => usize::MAX,
+        };
+        Outlook { room_bytes, expected_bytes, is_building }
+    }
+
+    /// Reserves the memory for a response of `thread` that may be built.
+    fn begin(&mut self, thread: usize, Waiting { conn, peak_bytes, .. }: Waiting) {
+        self.responses.insert((thread, conn.0.to_u64()), Response { peak_bytes, ..Response::default() });
+    }
+
+    /// Records that the next response of `thread` needs `peak_bytes`. A thread that had no turn gets the last one.
+    fn join(&mut self, thread: usize, peak_bytes: usize) {
+        match self.turns.iter_mut().find(|(other, _)| *other == thread) {
+            Some(turn) => turn.1 = peak_bytes,
+            None => self.turns.push((thread, peak_bytes)),
         }
     }
 
-    /// Returns whether a new response of `len` bytes may be built. If not, [`LargeResponses::pop`] returns it later.
+    fn leave(&mut self, thread: usize) {
+        self.turns.retain(|(other, _)| *other != thread);
+    }
+}
+
+/// The large responses of one thread. Each is identified by its local call.
+///
+/// The methods that decide take a function that returns the free memory, because it must be read under the lock.
+#[derive(Debug)]
+pub(crate) struct LargeResponses {
+    shared: Arc<Mutex<SharedResponses>>,
+    thread: usize,
+    /// The delayed responses. Some of them may have ended.
+    waiting: FairQueue<Waiting>,
+}
+
+fn lock(shared: &Mutex<SharedResponses>) -> MutexGuard<'_, SharedResponses> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl LargeResponses {
+    pub(crate) fn new(shared: Arc<Mutex<SharedResponses>>, thread: usize) -> LargeResponses {
+        LargeResponses { shared, thread, waiting: FairQueue::default() }
+    }
+
+    /// Records that the response of `conn` is being assembled or converted, and is charged with `held_bytes`.
+    pub(crate) fn on_building(&mut self, now: Instant, conn: ConnId, held_bytes: usize, is_streamed: bool) {
+        let mut shared = lock(&self.shared);
+        let response = shared.responses.entry((self.thread, conn.0.to_u64())).or_default();
+        let earlier = response.silent_at.filter(|_| !response.is_sending);
+        let silent_at = is_streamed.then(|| earlier.unwrap_or(now + SILENCE_TIME));
+        *response = Response { held_bytes, is_sending: false, silent_at, ..*response };
+    }
+
+    /// Records that the response of `conn` waits for its client, which last took a part at `active_at`. A message of a
+    /// stream may not have been converted yet, and then keeps its reservation.
+    pub(crate) fn on_sending(
+        &mut self,
+        active_at: Instant,
+        conn: ConnId,
+        held_bytes: usize,
+        is_converted: bool,
+    ) {
+        let mut shared = lock(&self.shared);
+        let response = shared.responses.entry((self.thread, conn.0.to_u64())).or_default();
+        let peak_bytes = if is_converted { 0 } else { response.peak_bytes };
+        let silent_at = Some(active_at + SILENCE_TIME);
+        *response = Response { held_bytes, peak_bytes, is_sending: true, silent_at };
+    }
+
+    /// Records that `conn` no longer holds a large response.
+    pub(crate) fn remove(&mut self, conn: ConnId) {
+        lock(&self.shared).responses.remove(&(self.thread, conn.0.to_u64()));
+    }
+
+    /// Returns whether a new response may be built, and reserves its peak if so. Otherwise [`LargeResponses::pop`]
+    /// returns it later.
     pub(crate) fn start(
         &mut self,
         now: Instant,
         client: ClientId,
         conn: ConnId,
-        len: usize,
-        free: FreeMemory,
+        peak_bytes: usize,
+        free: impl Fn() -> FreeMemory,
     ) -> bool {
-        let may_build =
-            self.fits(len, free) || !self.waiting.contains(client) && !self.expects_memory(now, client);
-        if !may_build {
-            self.waiting.push(client, (conn, len));
+        let (mut shared, waiting) = (lock(&self.shared), Waiting { conn, peak_bytes, since: now });
+        let may_build = shared.outlook(now, shared.turns.len(), free()).may_build(now, waiting);
+        if may_build {
+            shared.begin(self.thread, waiting);
+        } else {
+            if self.waiting.is_empty() {
+                shared.join(self.thread, peak_bytes);
+            }
+            self.waiting.push(client, waiting);
         }
         may_build
     }
@@ -94,40 +206,51 @@ impl LargeResponses {
         !self.waiting.is_empty()
     }
 
-    /// Returns the next waiting response that may be built. The caller must record its new stage.
-    pub(crate) fn pop(&mut self, now: Instant, free: FreeMemory) -> Option<ConnId> {
+    /// Returns the next waiting response that may be built, and reserves its peak. It skips those whose connection is
+    /// no longer open.
+    pub(crate) fn pop(
+        &mut self,
+        now: Instant,
+        is_open: impl Fn(ConnId) -> bool,
+        free: impl Fn() -> FreeMemory,
+    ) -> Option<ConnId> {
+        let (mut shared, mut allowed) = (lock(&self.shared), None);
+        let turn = shared.turns.iter().take_while(|(thread, _)| *thread != self.thread).count();
+        let outlook = shared.outlook(now, turn, free());
+        // A whole round leaves the clients in their order.
         for _ in 0..self.waiting.client_count() {
-            let (client, &(conn, len)) = self.waiting.peek()?;
-            if self.fits(len, free) || !self.expects_memory(now, client) {
+            while self.waiting.peek().is_some_and(|(_, waiting)| !is_open(waiting.conn)) {
+                self.waiting.take();
+            }
+            let Some((client, &waiting)) = self.waiting.peek() else { break };
+            if outlook.may_build(now, waiting) {
                 self.waiting.pop();
-                return Some(conn);
+                shared.begin(self.thread, waiting);
+                shared.leave(self.thread);
+                allowed = Some(waiting.conn);
+                break;
             }
             self.waiting.end_turn(client);
         }
-        None
+        match self.waiting.peek() {
+            Some((_, next)) => shared.join(self.thread, next.peak_bytes),
+            None => shared.leave(self.thread),
+        }
+        allowed
     }
 
-    /// Returns when a waiting response may be built because a client has stopped reading.
+    /// Returns when the waiting responses must be checked again.
     #[inline]
     pub(crate) fn next_wakeup(&self, now: Instant) -> Wakeup {
-        if !self.has_waiting() {
-            return Wakeup::Never;
-        }
-        let building = self.building.values().filter_map(|building| building.silent_at);
-        let sending = self.sending.values().map(|active_at| *active_at + SILENCE_TIME);
-        building.chain(sending).filter(|at| *at > now).min().map_or(Wakeup::Never, Wakeup::At)
+        if self.has_waiting() { Wakeup::At(now + CHECK_INTERVAL) } else { Wakeup::Never }
     }
+}
 
-    /// Returns whether there is room for a response of `len` bytes, if every thread builds as much as this one.
-    fn fits(&self, len: usize, free: FreeMemory) -> bool {
-        FIT_FACTOR * len + CONVERSION_FACTOR * self.building_bytes * free.threads <= free.bytes
-    }
-
-    /// Returns whether there is a response for which those of `client` should wait.
-    fn expects_memory(&self, now: Instant, client: ClientId) -> bool {
-        let own = self.sending.range((client, 0)..=(client, u64::MAX));
-        self.building.values().any(|building| building.silent_at.is_none_or(|at| now < at))
-            || own.map(|(_, active_at)| *active_at).min().is_some_and(|at| now < at + SILENCE_TIME)
+impl Drop for LargeResponses {
+    fn drop(&mut self) {
+        let mut shared = lock(&self.shared);
+        shared.responses.retain(|(thread, _), _| *thread != self.thread);
+        shared.leave(self.thread);
     }
 }
 
@@ -143,59 +266,87 @@ mod tests {
         ConnId(Key::from_u64(slot << 32 | 1))
     }
 
-    fn free(bytes: usize) -> FreeMemory {
-        FreeMemory { bytes, threads: 1 }
+    /// Returns free memory of which 100 bytes are left for other calls.
+    fn free(bytes: usize) -> impl Fn() -> FreeMemory {
+        move || FreeMemory { bytes, limit_bytes: 100 * RESERVE_DIVISOR }
     }
 
-    fn unary(len: usize) -> Option<LargeResponse> {
-        Some(LargeResponse::Building { len, is_streamed: false })
+    fn threads() -> [LargeResponses; 2] {
+        let shared = Arc::default();
+        [0, 1].map(|thread| LargeResponses::new(Arc::clone(&shared), thread))
+    }
+
+    fn pop(responses: &mut LargeResponses, now: Instant, free_bytes: usize) -> Option<ConnId> {
+        responses.pop(now, |_| true, free(free_bytes))
     }
 
     #[test]
-    fn response_waits_for_any_that_is_built_and_for_those_that_its_client_reads() {
-        let (mut responses, now) = (LargeResponses::default(), Instant::now());
-        let [first, second, third, small] = [1, 2, 3, 4].map(conn);
-        assert!(
-            responses.start(now, READER, first, 100, free(0)),
-            "one response is built without free memory"
-        );
-        responses.record(now, READER, first, unary(100), now);
-        responses.record(now, READER, first, unary(0), now);
-        assert!(!responses.start(now, READER, second, 100, free(899)));
-        assert!(!responses.start(now, OTHER, third, 100, free(899)));
-        assert!(responses.start(now, READER, small, 99, free(899)));
-        assert_eq!(responses.pop(now, free(0)), None);
+    fn response_is_built_if_it_fits_beside_the_peaks_of_all_threads() {
+        let ([mut first, mut second], now) = (threads(), Instant::now());
+        assert!(first.start(now, READER, conn(1), 300, free(700)));
+        first.on_building(now, conn(1), 100, false);
+        assert!(!second.start(now, OTHER, conn(2), 301, free(600)));
+        assert!(second.start(now, READER, conn(3), 300, free(600)));
+    }
 
-        responses.record(now, READER, first, Some(LargeResponse::Sending), now);
-        assert_eq!([responses.pop(now, free(0)), responses.pop(now, free(0))], [Some(third), None]);
-        assert!(
-            responses.start(now, READER, small, 1, free(6)),
-            "a small response overtakes a slow download"
-        );
-        assert_eq!(responses.next_wakeup(now), Wakeup::At(now + SILENCE_TIME));
-        assert_eq!(responses.pop(now + SILENCE_TIME, free(0)), Some(second));
+    #[test]
+    fn response_waits_for_a_download_of_any_client_while_that_advances_but_not_for_ever() {
+        let ([mut first, mut second], start) = (threads(), Instant::now());
+        first.on_sending(start, conn(1), 300, true);
+        assert!(!second.start(start, OTHER, conn(2), 300, free(200)));
+        assert!(second.start(start, OTHER, conn(3), 100, free(200)), "a small response overtakes");
+        second.remove(conn(3));
+        let end = start + DOWNLOAD_WAIT_MAX;
+        first.on_sending(end - CHECK_INTERVAL, conn(1), 300, true);
+        assert_eq!(pop(&mut second, end - CHECK_INTERVAL, 200), None);
+        assert_eq!(second.next_wakeup(end - CHECK_INTERVAL), Wakeup::At(end));
+        assert_eq!(pop(&mut second, end, 200), Some(conn(2)));
+        second.remove(conn(2));
+
+        assert!(!second.start(end, OTHER, conn(4), 300, free(200)));
+        assert_eq!(pop(&mut second, end + SILENCE_TIME, 200), Some(conn(4)), "the download has stopped");
+    }
+
+    #[test]
+    fn response_does_not_wait_for_downloads_that_cannot_make_room() {
+        let ([mut responses, _], now) = (threads(), Instant::now());
+        responses.on_sending(now, conn(1), 99, true);
+        assert!(responses.start(now, OTHER, conn(2), 300, free(200)));
+    }
+
+    #[test]
+    fn threads_take_turns_and_a_new_response_leaves_the_room_of_a_waiting_one() {
+        let ([mut first, mut second], now) = (threads(), Instant::now());
+        first.on_sending(now, conn(1), 300, true);
+        assert!(!first.start(now, READER, conn(2), 300, free(100)));
+        assert!(!first.start(now, READER, conn(3), 300, free(100)));
+        assert!(!second.start(now, OTHER, conn(4), 300, free(100)));
+        first.remove(conn(1));
+        assert!(!second.start(now, OTHER, conn(5), 300, free(400)));
+        assert_eq!([pop(&mut second, now, 400), pop(&mut first, now, 400)], [None, Some(conn(2))]);
+        first.remove(conn(2));
+        assert_eq!([pop(&mut first, now, 400), pop(&mut second, now, 400)], [None, Some(conn(4))]);
     }
 
     #[test]
     fn response_waits_for_a_unary_one_however_long_that_takes_to_build() {
-        let (mut responses, start) = (LargeResponses::default(), Instant::now());
-        responses.record(start, READER, conn(1), unary(100), start);
+        let ([mut responses, _], start) = (threads(), Instant::now());
+        assert!(responses.start(start, READER, conn(1), 100, free(0)), "one is built without free memory");
+        responses.on_building(start, conn(1), 50, false);
         assert!(!responses.start(start, OTHER, conn(2), 100, free(0)));
-        let later = start + 10 * SILENCE_TIME;
-        assert_eq!(responses.pop(later, free(0)), None);
-        responses.record(later, READER, conn(1), Some(LargeResponse::Sending), later);
-        assert_eq!(responses.pop(later, free(0)), Some(conn(2)));
+        let later = start + 2 * DOWNLOAD_WAIT_MAX;
+        assert_eq!(pop(&mut responses, later, 0), None);
+        responses.on_sending(later, conn(1), 50, true);
+        assert_eq!(pop(&mut responses, later, 0), Some(conn(2)));
     }
 
     #[test]
     fn streamed_response_that_is_never_finished_holds_up_others_only_briefly() {
-        let (mut responses, start) = (LargeResponses::default(), Instant::now());
-        let stage = Some(LargeResponse::Building { len: 100, is_streamed: true });
+        let ([mut responses, _], start) = (threads(), Instant::now());
         for now in [start, start + SILENCE_TIME / 2] {
-            responses.record(now, READER, conn(1), stage, now);
+            responses.on_building(now, conn(1), 100, true);
         }
         assert!(!responses.start(start, OTHER, conn(2), 100, free(0)));
-        assert_eq!(responses.next_wakeup(start), Wakeup::At(start + SILENCE_TIME));
-        assert_eq!(responses.pop(start + SILENCE_TIME, free(0)), Some(conn(2)));
+        assert_eq!(pop(&mut responses, start + SILENCE_TIME, 0), Some(conn(2)));
     }
 }

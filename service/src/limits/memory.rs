@@ -4,8 +4,8 @@
 //! in which its responses are computed, and its unsent responses. The tests in `client_memory` compare these
 //! charges with the real heap.
 //!
-//! When the total exceeds the limit, the client that holds the most, on all of its connections and on all
-//! threads together, must give some up. This module finds that client.
+//! When the total exceeds the limit, the silent uploads of all threads are ended first. Then the client that holds the
+//! most, on all of its connections and on all threads together, must give some up. This module finds that client.
 //!
 //! Before that, memory is *short*. A client with many unanswered writes is then not read until some have been
 //! answered, which needs no further input and so cannot deadlock. [Large JSON responses](super::large_responses) wait too.
@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::large_responses::SharedResponses;
 use crate::ids::ClientId;
 
 /// A client is *silent* if it has left an upload unfinished, or a JSON response unread, for this long.
@@ -36,22 +37,32 @@ const VICTIMS_DIVISOR: usize = 256;
 /// Maximum amount by which a figure that a thread has reported may differ from the real one.
 const STEP_BYTES_MAX: usize = 256 << 10;
 
+/// Returns whether an HTTP request for `target` is a scrape of the metrics. A lack of memory must not end it, because the
+/// operator needs the metrics most at that time.
+pub(crate) fn is_scrape(target: &str) -> bool {
+    target.split('?').next() == Some("/metrics")
+}
+
 /// The limit on the memory held for clients, and the amount in use. All threads of a server share one.
 #[derive(Debug)]
 pub struct ClientMemory {
     limit_bytes: usize,
     used_bytes: AtomicUsize,
+    /// The part of `used_bytes` that silent uploads hold.
+    silent_bytes: AtomicUsize,
     /// The number of threads that have opened an account.
     threads: AtomicUsize,
     /// The bytes that each thread has reported for each client. Small amounts are missing.
     by_client: Mutex<BTreeMap<(ClientId, usize), usize>>,
+    pub(crate) large_responses: Arc<Mutex<SharedResponses>>,
 }
 
 impl ClientMemory {
     /// Creates a limit of `limit_bytes`, of which nothing is in use.
     pub fn new(limit_bytes: usize) -> ClientMemory {
-        let [used_bytes, threads] = [0, 0].map(AtomicUsize::new);
-        ClientMemory { limit_bytes, used_bytes, threads, by_client: Mutex::default() }
+        let [used_bytes, silent_bytes, threads] = [0; 3].map(AtomicUsize::new);
+        let (by_client, large_responses) = Default::default();
+        ClientMemory { limit_bytes, used_bytes, silent_bytes, threads, by_client, large_responses }
     }
 
     /// Returns the limit in bytes.
@@ -89,12 +100,11 @@ impl ClientBytes {
     }
 }
 
-/// The memory that can still be taken before it is short.
+/// The memory that can be taken without ending anything but silent uploads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FreeMemory {
     pub bytes: usize,
-    /// The number of threads that may take it.
-    pub threads: usize,
+    pub limit_bytes: usize,
 }
 
 /// A connection that holds memory. The greatest one loses calls first.
@@ -113,6 +123,8 @@ pub(crate) struct MemoryAccount {
     thread: usize,
     bytes: usize,
     reported_bytes: usize,
+    /// This thread's part of [`ClientMemory::silent_bytes`].
+    silent_bytes: usize,
     /// The change of a figure at which it is reported.
     step_bytes: usize,
 }
@@ -125,6 +137,7 @@ impl MemoryAccount {
             shared,
             bytes: 0,
             reported_bytes: 0,
+            silent_bytes: 0,
         }
     }
 
@@ -139,6 +152,11 @@ impl MemoryAccount {
         self.used_bytes() > self.shared.limit_bytes
     }
 
+    /// Returns the number of this thread.
+    pub(crate) fn thread(&self) -> usize {
+        self.thread
+    }
+
     /// Returns the number of threads that share the limit.
     fn threads(&self) -> usize {
         self.shared.threads.load(Relaxed)
@@ -150,10 +168,17 @@ impl MemoryAccount {
         self.shared.used_bytes() - self.reported_bytes + self.bytes
     }
 
-    /// Returns the memory that can still be taken before it is short.
+    /// Returns the bytes that would be in use on all threads without the silent uploads.
+    fn active_bytes(&self) -> usize {
+        // A thread frees an upload before it withdraws it from this figure, so the result errs on the low side.
+        let silent_bytes = self.shared.silent_bytes.load(Relaxed);
+        self.used_bytes().saturating_sub(silent_bytes)
+    }
+
+    /// Returns the memory that can still be taken.
     pub(crate) fn free(&self) -> FreeMemory {
-        let short_bytes = self.shared.limit_bytes - self.shared.limit_bytes / SHORT_DIVISOR;
-        FreeMemory { bytes: short_bytes.saturating_sub(self.used_bytes()), threads: self.threads() }
+        let limit_bytes = self.shared.limit_bytes;
+        FreeMemory { bytes: limit_bytes.saturating_sub(self.active_bytes()), limit_bytes }
     }
 
     /// Returns whether some writes of a client must be answered before it sends more, if they hold `unanswered_bytes`
@@ -161,7 +186,7 @@ impl MemoryAccount {
     #[inline]
     pub(crate) fn must_answer_first(&self, unanswered_bytes: usize) -> bool {
         unanswered_bytes * self.threads() > self.shared.limit_bytes / UNANSWERED_DIVISOR
-            && self.free().bytes == 0
+            && self.used_bytes() >= self.shared.limit_bytes - self.shared.limit_bytes / SHORT_DIVISOR
     }
 
     /// Records that a connection of the client `id` now holds `new` bytes instead of `old`.
@@ -179,6 +204,14 @@ impl MemoryAccount {
         if client.held.abs_diff(client.reported) >= self.step_bytes || client.held == 0 && client.reported > 0
         {
             self.report_client(id, client);
+        }
+    }
+
+    /// Tells the other threads that the silent uploads of this one hold `bytes` bytes.
+    pub(crate) fn report_silent(&mut self, bytes: usize) {
+        if bytes != self.silent_bytes {
+            self.shared.silent_bytes.fetch_add(bytes.wrapping_sub(self.silent_bytes), Relaxed);
+            self.silent_bytes = bytes;
         }
     }
 
@@ -200,13 +233,16 @@ impl MemoryAccount {
     }
 
     /// Returns the client whose memory this thread must free while the limit is exceeded, or `None` if that
-    /// is up to other threads. `clients` are the clients of this thread.
+    /// is up to other threads. `clients` are the clients of this thread, which has no silent uploads left.
     #[cold]
     pub(crate) fn choose_client<'a>(
         &mut self,
         clients: impl Iterator<Item = (ClientId, &'a ClientBytes)>,
     ) -> Option<ClientId> {
         self.report_total();
+        if self.active_bytes() <= self.shared.limit_bytes && self.bytes <= self.shared.limit_bytes {
+            return None;
+        }
         let mut elsewhere = BTreeMap::<ClientId, usize>::new();
         for (&(id, _), bytes) in
             self.shared.by_client().iter().filter(|((_, thread), _)| *thread != self.thread)
@@ -240,6 +276,7 @@ impl MemoryAccount {
 
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
+        self.report_silent(0);
         self.shared.used_bytes.fetch_sub(self.reported_bytes, Relaxed);
         self.shared.by_client().retain(|(_, thread), _| *thread != self.thread);
     }
@@ -280,7 +317,21 @@ mod tests {
         let offender = Some(ClientId::Name(2));
         assert_eq!([first.choose(), second.choose(), third.choose()], [offender, offender, None]);
         drop(second);
-        assert_eq!((shared.used_bytes(), first.choose()), (760, Some(ClientId::Name(1))));
+        assert_eq!((shared.used_bytes(), first.choose()), (760, None));
+        third.hold(3, 350);
+        assert_eq!(first.choose(), Some(ClientId::Name(1)));
+    }
+
+    #[test]
+    fn no_client_is_chosen_while_the_silent_uploads_of_another_thread_cover_the_excess() {
+        let shared = Arc::new(ClientMemory::new(1000));
+        let [mut silent, mut busy] = [(); 2].map(|()| Thread::new(&shared));
+        silent.hold(0, 200);
+        silent.0.report_silent(100);
+        busy.hold(1, 900);
+        assert_eq!(busy.choose(), None);
+        busy.hold(1, 910);
+        assert_eq!(busy.choose(), Some(ClientId::Name(1)));
     }
 
     #[test]

@@ -22,7 +22,7 @@ use engine::mvcc::range::LazyKvList;
 use engine::mvcc::range_stream::RangeChunk;
 use engine::response::{KvList, Pairs, Response};
 use engine::types::Seq;
-use net::pb::wire::{VARINT_LEN_MAX, len_tag, write_varint};
+use net::pb::wire::{Fields, VARINT_LEN_MAX, len_tag, write_varint};
 
 use super::header::HeaderIds;
 use super::plan::{ResponsePlan, plan, plan_chunk};
@@ -104,6 +104,20 @@ impl Encoder {
     /// Returns the exact length of the response in bytes.
     pub fn encoded_len(&self) -> u64 {
         self.encoded_len
+    }
+
+    /// Returns the number of key-value pairs in the response. Nothing may have been written yet.
+    pub fn pair_count(&self) -> u64 {
+        let count = |list: &RecordList| match (&list.scan, &list.pairs) {
+            (Some(scan), _) => scan.remaining,
+            (None, Pairs::Records(seqs)) => seqs.len() as u64,
+            (None, Pairs::Keys(encoded)) => {
+                let mut fields = Fields::new(encoded, "pairs");
+                let skip = || fields.next_tag().ok()?.and_then(|tag| fields.skip(tag).ok());
+                std::iter::from_fn(skip).count() as u64
+            }
+        };
+        self.lists.iter().map(count).sum()
     }
 
     /// Returns an estimate of the memory that the encoder holds, in bytes. Records are not held, so their

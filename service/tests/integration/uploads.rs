@@ -5,10 +5,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use net::h2::abuse::STREAM_COST_BYTES;
 use net::pb::etcdserverpb as pb;
 use prost::Message;
 use service::ConnKind;
-use test_client::grpc::{compress, frame_message};
+use storage::sched::Wakeup;
+use test_client::grpc::{Request, compress, frame_message};
+use test_client::{frame, hpack};
 
 use super::fairness::{assert_succeeded, connect, ended, limit_memory, on_both_threads, started_calls};
 use super::node::{INPUT_UNITS, Node};
@@ -154,6 +157,159 @@ fn silent_uploads_delay_nobody_and_are_evicted_before_larger_ones_of_their_clien
         assert!(silent.iter().any(|&(client, stream)| node.stream(client, stream).status == Some(8)));
         assert!(memory.used_bytes() <= LIMIT_BYTES);
     });
+}
+
+/// Begins a put of which `len` bytes arrive, and returns its stream.
+fn begin_upload(node: &mut Node, client: usize, len: usize) -> u32 {
+    let stream = node.open_stream(client, PUT, &[]);
+    node.push_body(client, stream, &put_body(LARGE)[..len], false);
+    node.run_until_idle();
+    stream
+}
+
+/// Lets 14 hosts each begin an upload. Together they hold almost the whole limit.
+fn begin_uploads(node: &mut Node) -> Vec<(usize, u32)> {
+    let begin = |host: u8| {
+        let client = connect(node, 100 + host);
+        (client, begin_upload(node, client, 120_000))
+    };
+    (0..14).map(begin).collect()
+}
+
+fn pass_seconds(node: &mut Node, seconds: u64) {
+    node.advance_time(Duration::from_secs(seconds));
+    node.run_until_idle();
+}
+
+fn count_ended(node: &mut Node, uploads: &[(usize, u32)]) -> usize {
+    uploads.iter().filter(|&&(client, stream)| node.stream(client, stream).status.is_some()).count()
+}
+
+/// Sends a put that makes its client the largest, and returns its status.
+fn large_put_status(node: &mut Node, client: usize) -> Option<u32> {
+    let (_, streams) = start_puts(node, client, 1, &put_body(LARGE));
+    node.run_until_idle();
+    node.stream(client, streams[0]).status
+}
+
+#[test]
+fn silent_uploads_of_any_client_go_first_even_if_their_connections_are_in_use() {
+    on_both_threads(|| {
+        limit_memory(LIMIT_BYTES);
+        let mut node = Node::new();
+        let uploads = begin_uploads(&mut node);
+        pass_seconds(&mut node, 2);
+        for &(client, stream) in &uploads {
+            node.call::<pb::RangeResponse>(client, RANGE, &get("a")).unwrap();
+            node.feed(client, &frame::data(stream, b"", 0));
+        }
+        let client = connect(&mut node, 1);
+        assert_eq!(large_put_status(&mut node, client), Some(0));
+        assert!((1..5).contains(&count_ended(&mut node, &uploads)));
+    });
+}
+
+#[test]
+fn silent_uploads_go_before_a_larger_one_on_their_connection() {
+    limit_memory(LIMIT_BYTES);
+    let mut node = Node::new();
+    let proxy = connect(&mut node, 1);
+    let uploads: Vec<_> = (0..14).map(|_| (proxy, begin_upload(&mut node, proxy, 120_000))).collect();
+    pass_seconds(&mut node, 2);
+    assert_eq!(large_put_status(&mut node, proxy), Some(0));
+    assert!(count_ended(&mut node, &uploads) > 0);
+}
+
+#[test]
+fn silent_uploads_of_another_thread_go_first() {
+    let memory = limit_memory(LIMIT_BYTES);
+    let (mut first, mut second) = (Node::new(), Node::new());
+    let uploads = begin_uploads(&mut first);
+    assert_eq!(first.next_tick(), Wakeup::Now);
+    pass_seconds(&mut first, 2);
+    let client = connect(&mut second, 1);
+    let stream = begin_upload(&mut second, client, LARGE);
+    assert!(memory.is_exceeded() && second.stream(client, stream).status.is_none());
+    first.run_until_idle();
+    assert!(!memory.is_exceeded() && count_ended(&mut first, &uploads) > 0);
+}
+
+#[test]
+fn silent_bodies_of_http2_requests_go_first() {
+    limit_memory(LIMIT_BYTES);
+    let mut node = Node::new();
+    let block = hpack::literals(&Request::http_get("/v3/kv/put").with(":method", "POST").headers);
+    let body = frame::data(1, &[b' '; 16_000], 0).repeat(3);
+    for host in 0..28 {
+        let remote = Some(([192, 0, 2, 100 + host], 5000).into());
+        let client = node.connect_from(ConnKind::GrpcAndHttp, WINDOW, remote);
+        node.fill_socket(client);
+        node.feed(client, &[frame::headers(1, &block, 0), body.clone()].concat());
+    }
+    node.now += Duration::from_secs(2);
+    let client = connect(&mut node, 1);
+    assert_eq!(large_put_status(&mut node, client), Some(0));
+}
+
+#[test]
+fn upload_is_not_silent_while_it_advances_or_waits_behind_one_that_does() {
+    limit_memory(LIMIT_BYTES);
+    let mut node = Node::new();
+    let slow = begin_uploads(&mut node);
+    let behind: Vec<_> =
+        slow.iter().map(|&(client, _)| (client, begin_upload(&mut node, client, 10))).collect();
+    for _ in 0..5 {
+        pass_seconds(&mut node, 1);
+        slow.iter().for_each(|&(client, stream)| node.push_body(client, stream, b"v", false));
+    }
+    let client = connect(&mut node, 1);
+    assert_eq!(large_put_status(&mut node, client), Some(8));
+    assert_eq!(count_ended(&mut node, &slow) + count_ended(&mut node, &behind), 0);
+}
+
+#[test]
+fn upload_is_not_silent_while_its_connection_is_not_read_or_its_credit_is_not_sent() {
+    limit_memory(LIMIT_BYTES);
+    let mut node = Node::new();
+    let [paused, backed_up] = [1, 2].map(|host| connect(&mut node, host));
+    for client in [paused, backed_up] {
+        begin_upload(&mut node, client, 1000);
+    }
+    node.fill_socket(backed_up);
+    node.send(backed_up, RANGE, &get("a"));
+    node.run_until_idle();
+    node.read_full_socket(backed_up, 0);
+    node.block_wal(true);
+    start_puts(&mut node, paused, 1000, &put_body(10));
+    pass_seconds(&mut node, 3);
+    assert_eq!(node.dispatcher.connections().silent_upload_bytes(), 0);
+    node.block_wal(false);
+    node.run_until_idle();
+    node.read_full_socket(backed_up, usize::MAX);
+    pass_seconds(&mut node, 1);
+    assert_eq!(node.dispatcher.connections().silent_upload_bytes(), 0);
+    pass_seconds(&mut node, 1);
+    assert!(node.dispatcher.connections().silent_upload_bytes() > 2 * STREAM_COST_BYTES);
+}
+
+#[test]
+fn http2_connection_of_a_scrape_is_not_ended_although_it_is_the_largest() {
+    let memory = limit_memory(64 << 10);
+    let mut node = Node::new();
+    let client = node.connect_as(ConnKind::GrpcAndHttp, 0);
+    let block = hpack::literals(&Request::http_get("/metrics").headers);
+    node.fill_socket(client);
+    node.feed(client, &frame::headers(1, &block, net::h2::frame::flag::END_STREAM));
+    let conn = node.conn(client);
+    let mut http = node.dispatcher.connections_mut().http(conn);
+    let request = http.poll_request().unwrap().call;
+    http.begin_response(request, 200, []);
+    http.push_body(request, &vec![b'#'; 64 << 10]);
+    node.run_until_idle();
+    assert!(node.dispatcher.usage().accounted_bytes > 64 << 10 && !memory.is_exceeded());
+    node.close(client);
+    node.run_until_idle();
+    assert_eq!(node.dispatcher.usage().accounted_bytes, 0);
 }
 
 #[test]

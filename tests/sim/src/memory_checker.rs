@@ -17,7 +17,8 @@ const REPORT_STEPS: usize = 256;
 ///
 /// - The connections and local calls of that thread hold at most the limit.
 /// - Those of all threads hold at most the limit plus one *step* for each other thread. A step is 1/256 of
-///   the limit, and is the amount that a thread may hold without having reported it.
+///   the limit, and is the amount that a thread may hold without having reported it. The silent uploads of the other
+///   threads are left out, because those threads end them in their next iteration.
 /// - The second rule is waived if it is up to another thread to free memory. That thread must serve a client
 ///   that is, within two steps for each thread, as large as any other client of which this thread holds its
 ///   even part. It is checked after its own next iteration.
@@ -31,7 +32,10 @@ pub fn check_limit(threads: &[ServiceThread], current: usize) -> Result<(), Stri
     let holdings = |index: usize| threads[index].dispatcher.connections().holdings();
     let held = |index| holdings(index).map(|(_, bytes)| bytes).sum::<usize>();
     let (own, total) = (held(current), (0..threads.len()).map(held).sum::<usize>());
-    if own <= limit && total <= limit + step * (threads.len() - 1) {
+    let others = (0..threads.len()).filter(|&index| index != current);
+    let silent: usize =
+        others.map(|index| threads[index].dispatcher.connections().silent_upload_bytes()).sum();
+    if own <= limit && total <= limit + silent + step * (threads.len() - 1) {
         return Ok(());
     }
     // The bytes of each client on this thread, and on all threads.

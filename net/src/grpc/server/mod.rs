@@ -2,6 +2,7 @@
 //! received frames into events, and the [parent module](super) describes how to drive a server.
 
 mod receive;
+mod uploads;
 
 use super::call::{Call, CallHandle, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
 use super::deadline::Deadlines;
@@ -91,6 +92,8 @@ pub struct Server {
     /// Calls seen in the current input with an incomplete message. They get a message deadline if it is still
     /// incomplete when the input is exhausted.
     incomplete_calls: Vec<CallHandle>,
+    /// See [`Server::may_have_uploads`].
+    may_have_uploads: bool,
     /// Aborted calls for which [`Event::Cancelled`] has not been returned yet.
     cancelled: VecDeque<CallHandle>,
     /// Requests on this connection that are not gRPC calls.
@@ -124,6 +127,7 @@ impl Server {
             deadlines: Deadlines::default(),
             message_deadlines: Deadlines::default(),
             incomplete_calls: Vec::new(),
+            may_have_uploads: false,
             cancelled: VecDeque::new(),
             http_requests: HttpRequests::default(),
             draining: None,
@@ -177,11 +181,6 @@ impl Server {
     #[inline]
     pub fn unanswered_bytes(&self) -> usize {
         self.unanswered_bytes
-    }
-
-    /// Returns whether the server waits for the rest of any request message. It visits every call.
-    pub fn has_incomplete_request(&self) -> bool {
-        self.calls.iter().any(|call| !call.inbox.is_empty() || self.http_requests.is_incomplete(call.id))
     }
 
     /// Sends the message that `encode` appends and ends the call successfully. Returns `false` if the call
@@ -491,23 +490,27 @@ impl Server {
             && count < count_max
             && let Some((_, id)) = calls.pop()
         {
-            let id = CallHandle::from_u64(id);
-            // A call is otherwise counted only once its request is complete, but operators must see this failure.
-            if let Some(call) = live_call(&self.calls, id).filter(|call| call.phase == CallPhase::Receiving) {
-                self.stats.on_started(call.method);
-                self.stats.on_handled(call.method, status.code);
-            }
-            // The status cannot overtake response data. gRPC clients report this reset as `RESOURCE_EXHAUSTED`.
-            if self.is_sending_message(id) || !self.is_live(id) {
-                self.reset_http_request(id, Reason::EnhanceYourCalm);
-            }
-            self.abort(id, status);
-            // Close the stream now, instead of waiting for the client to read it or to end its request.
-            let reason = if self.http.queued(id.0) > 0 { Reason::EnhanceYourCalm } else { Reason::NoError };
-            self.http.reset(id.0, reason);
+            self.evict_call(CallHandle::from_u64(id), status);
             count += 1;
         }
         count
+    }
+
+    /// Ends a gRPC call or an HTTP request, and frees its memory without waiting for the client.
+    fn evict_call(&mut self, id: CallHandle, status: &Status) {
+        // A call is otherwise counted only once its request is complete, but operators must see this failure.
+        if let Some(call) = live_call(&self.calls, id).filter(|call| call.phase == CallPhase::Receiving) {
+            self.stats.on_started(call.method);
+            self.stats.on_handled(call.method, status.code);
+        }
+        // The status cannot overtake response data. gRPC clients report this reset as `RESOURCE_EXHAUSTED`.
+        if self.is_sending_message(id) || !self.is_live(id) {
+            self.reset_http_request(id, Reason::EnhanceYourCalm);
+        }
+        self.abort(id, status);
+        // Close the stream now, instead of waiting for the client to read it or to end its request.
+        let reason = if self.http.queued(id.0) > 0 { Reason::EnhanceYourCalm } else { Reason::NoError };
+        self.http.reset(id.0, reason);
     }
 
     /// Returns the next aborted call that has not been reported, without waiting for more input. The call is

@@ -4,7 +4,7 @@
 //! split across frames, follow another message in the same frame, or are compressed go through a per-call
 //! buffer, the *inbox*.
 
-use super::super::call::{Call, CallHandle, CallPhase, RETAINED_BYTES_MAX, live_call, live_call_mut};
+use super::super::call::{Call, CallHandle, CallPhase, RETAINED_BYTES_MAX, Upload, live_call, live_call_mut};
 use super::super::frame::{self, PREFIX_LEN, Parsed};
 use super::super::gzip;
 use super::super::metadata::{self, MethodKind, RpcError};
@@ -68,7 +68,7 @@ impl Server {
                     self.on_headers(now, CallHandle(stream), end_stream)
                 }
                 Some(h2::Event::Data { stream, payload, end_stream }) => {
-                    self.on_data(CallHandle(stream), payload, end_stream)
+                    self.on_data(now, CallHandle(stream), payload, end_stream)
                 }
                 Some(h2::Event::Reset { stream }) => self.on_reset(CallHandle(stream)),
             };
@@ -94,7 +94,7 @@ impl Server {
             && let Some(request) = HttpRequest::from_headers(id, self.http.fields())
         {
             call.phase = CallPhase::Done;
-            self.http_requests.begin(request, end_stream, &mut self.http);
+            self.http_requests.begin(now, request, end_stream, &mut self.http);
             if !end_stream {
                 self.incomplete_calls.push(id);
             }
@@ -159,11 +159,16 @@ impl Server {
         for id in incomplete_calls.drain(..) {
             let Some(call) = live_call_mut(&mut self.calls, id) else {
                 if self.http_requests.take_progress(id).is_some() {
+                    self.may_have_uploads = true;
                     self.add_message_deadline(due, id);
                 }
                 continue;
             };
             call.take_progress();
+            if call.needs_message_deadline() || call.phase == CallPhase::Receiving {
+                call.upload.get_or_insert(Upload::new(now));
+                self.may_have_uploads = true;
+            }
             if call.needs_message_deadline() {
                 call.message_deadline = Some(due);
                 if !call.has_timer {
@@ -239,12 +244,18 @@ impl Server {
         self.deadlines.add(at, id, self.http.stream_count(), is_live);
     }
 
-    fn on_data<'i>(&mut self, id: CallHandle, payload: &'i [u8], end_stream: bool) -> Option<ReadyEvent<'i>> {
+    fn on_data<'i>(
+        &mut self,
+        now: Instant,
+        id: CallHandle,
+        payload: &'i [u8],
+        end_stream: bool,
+    ) -> Option<ReadyEvent<'i>> {
         let Some(call) = live_call_mut(&mut self.calls, id) else {
             // This is the body of a non-gRPC HTTP request. Base64 makes JSON a third longer than the protobuf
             // message, and field names add more.
             let len_max = 2 * self.config.message_len_max;
-            self.http_requests.on_data(id, payload, end_stream, len_max, &mut self.http);
+            self.http_requests.on_data(now, id, payload, end_stream, len_max, &mut self.http);
             return None;
         };
         call.half_closed |= end_stream;
@@ -264,6 +275,9 @@ impl Server {
             call.account_memory(&mut self.http);
             self.draining = Some(id);
             return Some(ReadyEvent::Message(id, MessageLocation::Input(message)));
+        }
+        if !payload.is_empty() {
+            call.upload.get_or_insert(Upload::new(now)).advanced_at = now;
         }
         call.receive(payload);
         call.account_memory(&mut self.http);

@@ -108,6 +108,8 @@ pub struct Http2Connection {
     /// The time since which pending output has made no progress, or `None` if no pending output has been
     /// observed.
     stalled_since: Option<Instant>,
+    /// The time of the last write for which output had been backed up.
+    backed_up_until: Option<Instant>,
     /// The time at which the outstanding keep-alive PING was sent.
     ping_sent_at: Option<Instant>,
     /// The memory that the caller holds for open streams, in bytes.
@@ -178,6 +180,7 @@ impl Http2Connection {
             opened_at: now,
             read_at: now,
             stalled_since: None,
+            backed_up_until: None,
             ping_sent_at: None,
             held_bytes: 0,
             limit: None,
@@ -402,11 +405,18 @@ impl Http2Connection {
     ///
     /// Panics if `bytes` exceeds the length of [`Self::output`].
     pub fn consume_output(&mut self, now: Instant, bytes: usize) {
+        self.backed_up_until = self.backed_up_until(now);
         self.sender.out.consume(bytes);
         self.stalled_since = (self.sender.out.len() > 0).then_some(now);
         if self.sender.out.len() == 0 {
             self.control_replies = 0;
         }
+    }
+
+    /// Returns the last time at which output has waited for the socket or has paused the input, which may be `now`.
+    #[inline]
+    pub fn backed_up_until(&self, now: Instant) -> Option<Instant> {
+        if self.stalled_since.is_some() || !self.wants_input() { Some(now) } else { self.backed_up_until }
     }
 
     /// Returns the number of open and half-closed streams.

@@ -6,8 +6,8 @@
 //! does.
 //!
 //! The request body and large responses are charged to the call, so they count against the memory limit for
-//! clients. A request that is evicted gets HTTP 429, unless its response has already started. While memory is
-//! short, the dispatcher makes large responses wait for each other before they are built. Conversions on
+//! clients. A request that is evicted gets HTTP 429, unless its response has already started. A large
+//! response that does not fit into the free memory waits for others before it is built. Conversions on
 //! the event loop are charged as work.
 //!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
@@ -280,6 +280,7 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
     on_phase(RequestPhase::Body);
     while !body.is_end_stream() {
         call.charge(text.capacity());
+        call.set_upload_len(Some(text.len()));
         let next = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
         let Some(frame) = call.unless_evicted(next).await? else { break };
         let frame =
@@ -293,6 +294,7 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
             on_phase(RequestPhase::Body);
         }
     }
+    call.set_upload_len(None);
     text.shrink_to_fit();
     Ok(text)
 }

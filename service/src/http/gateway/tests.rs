@@ -168,3 +168,28 @@ fn stopping_member_closes_the_connection_instead_of_answering_as_etcd_does() {
         assert_eq!(matches!(response, GatewayResponse::Withheld(_)), is_withheld, "{error}");
     }
 }
+
+#[test]
+fn estimated_peak_of_a_list_is_slightly_above_the_real_one() {
+    let method = Method::find("kv/range").unwrap();
+    for (key_len, value_len, number) in [(1, 0, 1), (7, 1, 1000), (40, 100, 1 << 31), (40, 10_000, 1000)] {
+        for lease in [0, i64::MAX] {
+            let pair = KeyValue {
+                key: vec![b'k'; key_len].into(),
+                value: vec![b'v'; value_len].into(),
+                create_revision: number,
+                mod_revision: number,
+                version: 1,
+                lease,
+            };
+            let response = pb::RangeResponse { kvs: vec![pair; 100], ..Default::default() };
+            let message = response.encode_to_vec();
+            let real = message.len() + method.json_len(&message);
+            let estimate = crate::limits::large_responses::peak_bytes(message.len(), 100);
+            assert!(
+                (real..real * 3 / 2).contains(&estimate),
+                "{estimate} for {real} with {key_len}-byte keys"
+            );
+        }
+    }
+}

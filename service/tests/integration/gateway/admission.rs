@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use engine::error::ApiError;
 use net::grpc::{LocalCall, Metadata, Status};
@@ -84,6 +85,17 @@ impl Backend {
             self.member.0.borrow_mut().run_once();
         }
         results
+    }
+
+    /// Returns another client of the same member, whose address ends in `host`.
+    fn at(&self, host: u8) -> Backend {
+        Backend { remote: Some(([198, 51, 100, host], 1).into()), ..self.clone() }
+    }
+
+    fn store_value(&self, len: usize) {
+        let node = &mut *self.member.0.borrow_mut();
+        let writer = node.connect(crate::WINDOW);
+        node.call::<()>(writer, crate::PUT, &crate::put("key", &"v".repeat(len))).unwrap();
     }
 
     fn charged_bytes(&self) -> usize {
@@ -342,4 +354,133 @@ fn large_responses_wait_for_memory_instead_of_failing() {
         );
         assert_eq!(clients[0].charged_bytes(), 0);
     });
+}
+
+fn post(path: &str, body: &str) -> String {
+    format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+}
+
+#[test]
+fn large_response_that_fits_does_not_wait_for_a_download() {
+    let [client, _] = Backend::pair(LIMIT_BYTES);
+    client.store_value(LIMIT_BYTES / 7);
+    let [(slow, slow_pipe, _), (fast, pipe, _)] =
+        [(); 2].map(|()| client.connect(&post("kv/range", GET_KEY)));
+    slow_pipe.is_full.set(true);
+    let mut tasks = vec![slow];
+    client.iterate(50, &mut tasks);
+    tasks.push(fast);
+    client.iterate(50, &mut tasks);
+    assert_eq!(count_of(r#""count":"1"}"#, &pipe), 1);
+}
+
+#[test]
+fn large_responses_wait_for_the_downloads_of_other_hosts_and_threads() {
+    let threads = [Backend::pair(LIMIT_BYTES)[0].member.clone(), Member(Rc::new(RefCell::new(Node::new())))];
+    let threads = threads.map(|member| Backend {
+        member,
+        remote: None,
+        thread: Rc::default(),
+        holds_jobs: Rc::default(),
+    });
+    threads.iter().for_each(|thread| thread.store_value(LIMIT_BYTES / 7));
+    let (mut tasks, mut pipes) = ([Vec::new(), Vec::new()], Vec::new());
+    for host in 0..14 {
+        let index = usize::from(host % 2);
+        let (task, pipe, _) = threads[index].at(host).connect(&post("kv/range", GET_KEY));
+        tasks[index].push(task);
+        pipes.push(pipe);
+    }
+    for round in 0..400 {
+        pipes.iter().for_each(|pipe| pipe.is_full.set(round < 200));
+        threads.iter().zip(&mut tasks).for_each(|(thread, tasks)| _ = thread.iterate(1, tasks));
+    }
+    assert!(pipes.iter().all(|pipe| count_of(r#""count":"1"}"#, pipe) == 1));
+}
+
+/// The peak of a list of small pairs is several times its length, which must be known before it is built.
+#[test]
+fn concurrent_lists_of_small_pairs_wait_instead_of_failing() {
+    for options in ["", r#","keys_only":true"#] {
+        let [client, _] = Backend::pair(LIMIT_BYTES / 2);
+        {
+            let node = &mut *client.member.0.borrow_mut();
+            let writer = node.connect(crate::WINDOW);
+            crate::fill(node, writer, 5000, 1);
+        }
+        let request = post("kv/range", &format!(r#"{{"key":"aw==","range_end":"bA=="{options}}}"#));
+        let (mut tasks, pipes): (Vec<_>, Vec<_>) =
+            (0..8).map(|host| client.at(host).connect(&request)).map(|(task, pipe, _)| (task, pipe)).unzip();
+        for round in 0..400 {
+            pipes.iter().for_each(|pipe| pipe.is_full.set(round < 200));
+            client.iterate(1, &mut tasks);
+        }
+        assert!(pipes.iter().all(|pipe| count_of(r#""count":"5000"}"#, pipe) == 1), "{options}");
+    }
+}
+
+#[test]
+fn silent_http1_and_websocket_uploads_go_first_and_slow_ones_stay() {
+    let [client, _] = Backend::pair(LIMIT_BYTES);
+    let request = post("kv/put", &large_put());
+    let [(first, silent, _), (second, slow, _)] =
+        [1, 2].map(|host| client.at(host).connect(&request[..40_000]));
+    let mut tasks = vec![first, second];
+    let message = frame(super::websocket::TEXT, true, large_put().as_bytes());
+    let mut sockets = [(); 2].map(|()| Client::open(&client.member, "kv/put"));
+    sockets.iter().for_each(|socket| socket.send_bytes(&message[..40_000]));
+    let mut run = |sockets: &mut [Client; 2]| {
+        for _ in 0..20 {
+            sockets.iter_mut().for_each(Client::poll_without_event_loop);
+            client.iterate(1, &mut tasks);
+        }
+    };
+    for len in 40_000..40_004 {
+        slow.to_server.borrow_mut().push_back(request.as_bytes()[len]);
+        sockets[1].send_bytes(&message[len..=len]);
+        run(&mut sockets);
+        client.member.0.borrow_mut().advance_time(Duration::from_secs(1));
+    }
+    // The first of these calls needs the memory of both silent uploads. It is the next to go when the second one comes.
+    let context = &mut Context::from_waker(Waker::noop());
+    run(&mut sockets);
+    let silent_bytes = client.member.0.borrow().dispatcher.connections().silent_upload_bytes();
+    let large = client.member.hold(1, LIMIT_BYTES - client.charged_bytes() + silent_bytes - 8000);
+    assert_eq!(large.poll_charged(context), Poll::Ready(Ok(())));
+    let _small = client.member.hold(2, 16_000);
+    assert!(matches!(large.poll_charged(context), Poll::Ready(Err(_))));
+
+    silent.to_server.borrow_mut().extend(&request.as_bytes()[40_000..]);
+    slow.to_server.borrow_mut().extend(&request.as_bytes()[40_004..]);
+    sockets[1].send_bytes(&message[40_004..]);
+    run(&mut sockets);
+    assert_eq!((count_of("HTTP/1.1 429", &silent), count_of("200 OK", &slow)), (1, 1));
+    let [ended, served] = sockets.map(|mut socket| socket.receive().remove(0));
+    assert!(ended["code"] == 8 && served["header"].is_object(), "{ended} and {served}");
+}
+
+#[test]
+fn scrape_succeeds_while_the_memory_is_full_and_ends_no_call() {
+    let [client, _] = Backend::pair(LIMIT_BYTES);
+    let hold = |host| client.member.hold(host, LIMIT_BYTES / 32 - super::CALL_BYTES);
+    let others: Vec<_> = (0..32).map(hold).collect();
+    let mut scrape = vec![client.get(Port::Metrics, "/metrics")];
+    assert_eq!(client.iterate(10, &mut scrape), [(200, METRICS_BYTES)]);
+    client.member.assert_unaffected(others);
+}
+
+#[test]
+fn unread_scrapes_hold_bounded_memory_and_do_not_end_a_new_one() {
+    const LIMIT_BYTES: usize = 4 * METRICS_BYTES;
+    let [client, _] = Backend::pair(LIMIT_BYTES);
+    let mut tasks = Vec::new();
+    for host in 0..60 {
+        let (task, pipe, _) = client.at(host).connect("GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
+        pipe.is_full.set(true);
+        tasks.push(task);
+        client.iterate(10, &mut tasks);
+    }
+    assert!(client.charged_bytes() < LIMIT_BYTES + 18 * METRICS_BYTES);
+    let mut scrape = vec![client.get(Port::Metrics, "/metrics")];
+    assert_eq!(client.iterate(10, &mut scrape), [(200, METRICS_BYTES)]);
 }

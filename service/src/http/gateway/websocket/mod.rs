@@ -182,6 +182,7 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
             Ok(Decoded::Fragment) => Event::Progress,
             Ok(Decoded::Incomplete) => {
                 call.charge_input(self.decoder.memory_bytes());
+                call.set_upload_len(Some(self.decoder.received_len()).filter(|len| *len > 0));
                 if self.decoder.received_len() >= self.reported_len + MESSAGE_PROGRESS_BYTES_MIN {
                     self.reported_len = self.decoder.received_len();
                     (self.on_phase)(RequestPhase::Body);
@@ -208,6 +209,7 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
 
     /// Converts the requests in one message and sends them to the call. A blank message holds none.
     async fn forward<H: Host>(&mut self, text: Bytes, responses: &JsonStream<H>) -> Result<(), Status> {
+        responses.call().set_upload_len(None);
         if self.reported_len > 0 {
             self.reported_len = 0;
             (self.on_phase)(RequestPhase::Streaming);
@@ -242,6 +244,8 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
             self.queue_text(&line);
             return Ok(());
         }
+        // The socket is not read until the response has been written.
+        call.set_upload_len(None);
         let mut left = line.len();
         self.queue_text_header(left);
         call.store(line.into_bytes());
