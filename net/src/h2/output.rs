@@ -50,17 +50,16 @@ impl Output {
     }
 
     /// Turns everything after the header at `start`, which is from [`Output::begin_data`], into DATA frames.
-    pub(super) fn end_data(&mut self, start: usize, stream: u32) {
+    ///
+    /// If several frames are needed, `first_len` gets the length of the payload and returns that of the first frame.
+    pub(super) fn end_data(&mut self, start: usize, stream: u32, first_len: impl FnOnce(usize) -> usize) {
         let end = self.buf.len();
         let len = end - start - HEAD_LEN;
         self.open_frame = (len <= OPEN_FRAME_LEN_MAX).then_some(OpenFrame { stream, start, end });
         if len <= PAYLOAD_LEN_MAX {
             return self.write_head(start, len, kind::DATA, 0, stream);
         }
-        for n in 0..split_into_frames(&mut self.buf, start) {
-            let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
-            self.write_head(start + n * (HEAD_LEN + PAYLOAD_LEN_MAX), part, kind::DATA, 0, stream);
-        }
+        self.split_into_frames(start, first_len(len), |part, _| frame::head(part, kind::DATA, 0, stream));
     }
 
     /// Writes the header block that `encode` appends as a HEADERS frame, followed by CONTINUATION frames if necessary.
@@ -73,14 +72,33 @@ impl Output {
         if len <= PAYLOAD_LEN_MAX {
             return self.write_head(start, len, kind::HEADERS, end | flag::END_HEADERS, stream);
         }
-        let frames = split_into_frames(&mut self.buf, start);
-        for n in 0..frames {
-            let at = start + n * (HEAD_LEN + PAYLOAD_LEN_MAX);
-            let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
-            let kind = if n == 0 { kind::HEADERS } else { kind::CONTINUATION };
-            let flags = if n == 0 { end } else { 0 } | if n + 1 == frames { flag::END_HEADERS } else { 0 };
-            self.write_head(at, part, kind, flags, stream);
+        self.split_into_frames(start, PAYLOAD_LEN_MAX, |part, offset| match offset {
+            0 => frame::head(part, kind::HEADERS, end, stream),
+            _ if offset + part < len => frame::head(part, kind::CONTINUATION, 0, stream),
+            _ => frame::head(part, kind::CONTINUATION, flag::END_HEADERS, stream),
+        });
+    }
+
+    /// Splits the payload after the header at `start` into a frame of `first_len` bytes and further ones of up to
+    /// [`PAYLOAD_LEN_MAX`] bytes. `head` gets the length of a frame and its offset in the payload, and returns its header.
+    fn split_into_frames(
+        &mut self,
+        start: usize,
+        first_len: usize,
+        head: impl Fn(usize, usize) -> [u8; HEAD_LEN],
+    ) {
+        let payload = start + HEAD_LEN;
+        let len = self.buf.len() - payload;
+        let further_count = (len - first_len).div_ceil(PAYLOAD_LEN_MAX);
+        self.buf.resize(self.buf.len() + further_count * HEAD_LEN, 0);
+        for n in (0..further_count).rev() {
+            let offset = first_len + n * PAYLOAD_LEN_MAX;
+            let part = (len - offset).min(PAYLOAD_LEN_MAX);
+            let (from, at) = (payload + offset, payload + offset + n * HEAD_LEN);
+            self.buf.copy_within(from..from + part, at + HEAD_LEN);
+            self.buf[at..at + HEAD_LEN].copy_from_slice(&head(part, offset));
         }
+        self.buf[start..payload].copy_from_slice(&head(first_len, 0));
     }
 
     fn write_head(&mut self, at: usize, len: usize, kind: u8, flags: u8, stream: u32) {
@@ -129,21 +147,6 @@ impl Output {
             self.sent = 0;
         }
     }
-}
-
-/// Splits the payload after the header at `start` into frames of [`PAYLOAD_LEN_MAX`] bytes, by inserting
-/// space for a header before each additional frame. Returns the number of frames.
-fn split_into_frames(buf: &mut Vec<u8>, start: usize) -> usize {
-    let payload = start + HEAD_LEN;
-    let len = buf.len() - payload;
-    let frames = len.div_ceil(PAYLOAD_LEN_MAX);
-    buf.resize(buf.len() + (frames - 1) * HEAD_LEN, 0);
-    for n in (1..frames).rev() {
-        let from = payload + n * PAYLOAD_LEN_MAX;
-        let part = (len - n * PAYLOAD_LEN_MAX).min(PAYLOAD_LEN_MAX);
-        buf.copy_within(from..from + part, from + n * HEAD_LEN);
-    }
-    frames
 }
 
 /// Payload length up to which a DATA frame is extended. Bytes that overflow a frame must be moved to make room for

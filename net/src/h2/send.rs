@@ -11,6 +11,8 @@
 //!
 //! There is one exception. An *urgent* stream, which renews leases, joins the queue near the front. Urgent streams
 //! get at most every second turn in that way.
+//!
+//! Data that uses up a window has its short frame first instead of last; see [`first_frame_len`].
 
 use std::collections::VecDeque;
 
@@ -126,8 +128,17 @@ impl Sender {
             self.out.buf.truncate(previous_end);
             return;
         }
-        self.out.end_data(start, key.id);
-        self.on_sent(streams, key, send_len);
+        self.end_data(streams, key, start, send_len);
+    }
+
+    /// Completes the frames from the header at `start`, to which `len` bytes have been appended, and accounts for them.
+    #[inline]
+    fn end_data(&mut self, streams: &mut Streams, key: StreamKey, start: usize, len: usize) {
+        self.on_sent(streams, key, len);
+        self.out.end_data(start, key.id, |payload_len| {
+            let stream_window = streams.expect_mut(key).send_window.available();
+            first_frame_len(payload_len, stream_window, self.window.available())
+        });
     }
 
     /// Takes `len` bytes from the windows, and from the stream's turn if it has one.
@@ -266,7 +277,6 @@ impl Sender {
         let len = stream.queued().min(capacity);
         let start = self.out.begin_data(key.id);
         self.out.buf.extend_from_slice(&stream.queue[stream.queue_sent..][..len]);
-        self.out.end_data(start, key.id);
         self.spare_bytes -= stream.spare_queue_bytes();
         self.queued_bytes -= len;
         stream.queue_sent += len;
@@ -280,7 +290,7 @@ impl Sender {
             stream.queue_sent = 0;
         }
         self.spare_bytes += stream.spare_queue_bytes();
-        self.on_sent(streams, key, len);
+        self.end_data(streams, key, start, len);
         if let Some(trailers) = trailers {
             let fields: Vec<Field<'_>> = trailers.iter().map(|(name, value)| (*name, &value[..])).collect();
             self.finish(streams, key, &fields);
@@ -333,6 +343,23 @@ impl Sender {
     }
 }
 
+/// Returns the length of the first frame for `len` bytes that need several, given the windows that they leave.
+///
+/// Node.js keeps HTTP/2's default windows, and returns credit after the frame with which it has received half of one.
+/// If that frame is followed by slightly less than another half, the credit for the rest stays with the client for a
+/// round trip. When a window is used up, the short frame therefore comes first, and the full ones end where the stream's
+/// window does. If only the connection's window is used up and that would take another frame, they end with the data.
+fn first_frame_len(len: usize, stream_window: usize, connection_window: usize) -> usize {
+    let short_len = (len - 1) % PAYLOAD_LEN_MAX + 1;
+    if stream_window > 0 && connection_window > 0 {
+        PAYLOAD_LEN_MAX
+    } else if short_len + stream_window <= PAYLOAD_LEN_MAX {
+        short_len + stream_window
+    } else {
+        short_len
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::output::OPEN_FRAME_LEN_MAX;
@@ -375,6 +402,36 @@ mod tests {
         }
         assert!(sent == body);
         assert_eq!(frames(&mut sender), [(0, 1, 16_384), (0, 1, 16_384), (0, 1, 7_232)]);
+    }
+
+    #[test]
+    fn client_that_returns_credit_by_halves_gets_a_full_window_in_each_round_trip() {
+        const ROUND_TRIPS: usize = 20;
+        let window = WINDOW_DEFAULT as usize;
+        // Earlier responses have left the client with this much of the connection's credit.
+        for earlier_len in [0, 1, 32, 5_000, 16_000, 17_000, 25_000, 32_766] {
+            let (mut sender, mut streams, keys) = set_up(WINDOW_DEFAULT, 1);
+            sender.window.take(earlier_len);
+            sender.data(&mut streams, keys[0], |buf| buf.resize(buf.len() + 2 * ROUND_TRIPS * window, 0));
+            let mut unreturned = [earlier_len, 0];
+            for trip in 0..ROUND_TRIPS {
+                let lens: Vec<usize> = frames(&mut sender).iter().map(|(.., len)| *len).collect();
+                let total: usize = lens.iter().sum();
+                assert_eq!(lens.len(), total.div_ceil(PAYLOAD_LEN_MAX), "{lens:?} after {earlier_len}");
+                assert!(trip < 3 || total == window, "{lens:?} in round trip {trip} after {earlier_len}");
+                let windows = [&mut sender.window, &mut streams.expect_mut(keys[0]).send_window];
+                for (send_window, unreturned) in windows.into_iter().zip(&mut unreturned) {
+                    for len in &lens {
+                        *unreturned += len;
+                        if *unreturned >= window / 2 {
+                            assert!(send_window.adjust(std::mem::take(unreturned) as i64));
+                        }
+                    }
+                }
+                sender.schedule(&mut streams, keys[0]);
+                assert_eq!(sender.poll_writable(&mut streams), None);
+            }
+        }
     }
 
     #[test]
