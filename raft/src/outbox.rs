@@ -174,6 +174,18 @@ impl Outbox {
         self.urgent.pop_front().or_else(|| self.bulk.pop_front())
     }
 
+    /// Returns whether [`Outbox::poll_message`] has a message.
+    #[inline]
+    pub(crate) fn has_messages(&self) -> bool {
+        !self.urgent.is_empty() || !self.bulk.is_empty()
+    }
+
+    /// Returns whether a write, a confirmed read or a snapshot request has not been polled.
+    #[inline]
+    pub(crate) fn has_local_output(&self) -> bool {
+        self.open.is_some() || !self.reads.is_empty() || !self.snapshot_requests.is_empty()
+    }
+
     pub(crate) fn confirm_read(&mut self, read: ReadState) {
         self.reads.push_back(read);
     }

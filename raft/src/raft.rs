@@ -294,6 +294,19 @@ impl Raft {
         self.outbox.poll_message()
     }
 
+    /// Returns whether [`poll_message`](Self::poll_message) has a message to return or a read round to begin.
+    #[inline]
+    pub fn has_messages(&self) -> bool {
+        self.outbox.has_messages() || self.can_flush_reads()
+    }
+
+    /// Returns whether [`poll_append`](Self::poll_append), [`poll_read`](Self::poll_read) or
+    /// [`poll_snapshot_request`](Self::poll_snapshot_request) has something to return.
+    #[inline]
+    pub fn has_local_output(&self) -> bool {
+        self.outbox.has_local_output()
+    }
+
     /// Returns the next committed entries to apply, if there are any. Each entry is returned once, in log
     /// order.
     ///

@@ -202,6 +202,16 @@ impl Raft {
         }
     }
 
+    /// Returns whether [`flush_reads`](Self::flush_reads) would close the open round.
+    #[inline]
+    pub(crate) fn can_flush_reads(&self) -> bool {
+        if self.role == Role::Leader {
+            self.reads.has_readers() && self.reads.pending.len() < PENDING_MAX && self.has_committed_in_term()
+        } else {
+            self.reads.open.local && self.leader.is_some() && self.recovering.is_none()
+        }
+    }
+
     /// Closes the open round, so that the next messages carry its number. It has no effect until the leader
     /// has committed an entry in its term.
     pub(crate) fn close_round(&mut self) {

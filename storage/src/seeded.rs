@@ -27,6 +27,10 @@ raft::seeded_bugs! {
     AckOutOfOrder,
     /// In fdatasync mode, a WAL block counts as durable when its write completes, before the sync.
     AckBeforeSync,
+    /// The event loop sleeps although a message to a peer has not been sent.
+    SleepWithMessages,
+    /// The event loop sleeps although a write could be proposed.
+    SleepWithProposals,
     /// A WAL block overwrites the end of the previous block.
     RewriteTailBlock,
     /// Recovery truncates corrupt acknowledged blocks as if they were torn writes.

@@ -162,6 +162,7 @@ impl Replica {
         self.integrity.on_loaded();
         self.retention.on_loaded();
         self.snapshot_sender.on_loaded();
+        self.shared.needs_iteration = true;
     }
 
     /// Handles the return of a [`Work::Checkpoint`] job. A durable checkpoint releases old WAL segments and

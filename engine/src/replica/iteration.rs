@@ -39,6 +39,7 @@ impl Replica {
         }
         let pending_writes = self.pending_writes();
         self.shared.scheduler.begin(now, pending_writes);
+        self.shared.needs_iteration = false;
         self.check_invariants();
         match self.mode() {
             Mode::Serving => self.advance_serving(now)?,
@@ -66,7 +67,8 @@ impl Replica {
     }
 
     fn advance_serving(&mut self, now: Instant) -> Result<(), Fatal> {
-        self.retention.advance_reclaim(now, self.oldest_needed_revision(), &mut self.shared, &self.space)?;
+        let needed_before = self.oldest_needed_revision();
+        self.retention.advance_reclaim(now, needed_before, &mut self.shared, &self.space)?;
         self.shared.serve_view_requests(now)?;
         // Leadership may have been lost or gained. That must be known before the member proposes anything as
         // leader.
@@ -82,6 +84,8 @@ impl Replica {
         integrity.hash_compactions(now, retention.is_reclaim_urgent(), shared)?;
         integrity.advance(now, retention.is_checkpointing(), shared, peers, snapshot_sender, writes)?;
         let needed = self.oldest_needed_revision();
+        // A hash has ended, for which reclaim may have waited.
+        self.shared.needs_iteration |= needed > needed_before && self.shared.store.awaits_reclaim();
         // Without a leader, a write would hold up a shutdown until the driver gives up on the last checkpoint.
         let has_pending_writes = self.writes.pending_count() > 0 && self.shared.raft.leader().is_some();
         self.retention.advance_checkpoint(now, needed, has_pending_writes, &mut self.shared, &self.space)?;
@@ -151,7 +155,7 @@ impl Replica {
             leases.report_backlog(shared);
         }
         let wal_timer = shared.log.wal_mut().poll_timer(now);
-        let wakeup = if let Wakeup::At(at) = self.next_wakeup() { Some(at.max(now)) } else { None };
+        let wakeup = if let Wakeup::At(at) = self.scheduled_wakeup() { Some(at.max(now)) } else { None };
         let timers = [wal_timer, wakeup, self.integrity.next_timeout(now), Some(lease_timer)];
         timers.into_iter().flatten().fold(self.shared.next_tick, Instant::min)
     }
@@ -159,23 +163,33 @@ impl Replica {
     /// Returns when the driver must run the next iteration if no input arrives, apart from the timers of
     /// [`Replica::handle_timeout`].
     ///
-    /// That is at once when a budget ran out, or when a request that was served after the outputs were drained has
-    /// started a load or produced an event.
+    /// That is at once when a budget ran out, and when any output or work is left. The driver serves events after it
+    /// has sent the messages, and a call that continues there can do all that a new one can.
     pub fn next_wakeup(&self) -> Wakeup {
-        let shared = &self.shared;
-        let scheduled = shared.scheduler.next_wakeup().or_now(!shared.events.is_empty());
+        self.scheduled_wakeup().or_now(self.shared.has_output() || self.has_work())
+    }
+
+    /// Returns when the work can continue that waits for a grant, a rate limit or the write throttle.
+    fn scheduled_wakeup(&self) -> Wakeup {
+        let scheduled = self.shared.scheduler.next_wakeup();
         match self.mode() {
-            Mode::Serving => {
-                scheduled.min(self.retention.next_wakeup()).min(self.writes.next_wakeup()).or_now(
-                    self.leases.has_work(shared)
-                        || self.integrity.has_work()
-                        || self.space.has_work()
-                        || shared.can_apply()
-                        || shared.loader.has_work(&shared.store),
-                )
-            }
+            Mode::Serving => scheduled.min(self.retention.next_wakeup()).min(self.writes.next_wakeup()),
             Mode::Quarantined | Mode::Installing { .. } => scheduled,
         }
+    }
+
+    /// Returns whether a part has work that needs no further input.
+    fn has_work(&self) -> bool {
+        let shared = &self.shared;
+        self.mode() == Mode::Serving
+            && (shared.needs_iteration
+                || self.writes.has_work(shared)
+                || self.leases.has_work(shared)
+                || self.integrity.has_work()
+                || self.space.has_work()
+                || shared.can_apply()
+                || shared.reads.can_release(shared.applies.published().index)
+                || shared.loader.has_work(&shared.store))
     }
 
     /// Returns whether [`Replica::next_wakeup`] is at once. A driver that uses only this method also makes

@@ -302,6 +302,13 @@ impl Outbox {
         self.snapshot.push_back(Message::Raft(message));
     }
 
+    /// Returns whether [`Outbox::poll`] has anything to do.
+    pub(super) fn has_messages(&self, raft: &Raft) -> bool {
+        let Outbox { local_id: _, lease, membership, health, hash, snapshot } = self;
+        [lease, membership, health, hash, snapshot].iter().any(|queue| !queue.is_empty())
+            || raft.has_messages()
+    }
+
     /// Returns the next message. Lease messages come first, then membership messages, Raft's, health messages, hashes
     /// and snapshots. A leader's last heartbeat therefore precedes the message that it has stepped down.
     pub(super) fn poll(&mut self, raft: &mut Raft) -> Option<Message> {

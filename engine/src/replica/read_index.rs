@@ -130,6 +130,11 @@ impl Reads {
         }
     }
 
+    /// Returns whether [`Reads::release`] would resume a read.
+    pub(super) fn can_release(&self, published_index: u64) -> bool {
+        self.awaiting_apply.front().is_some_and(|(index, ..)| *index <= published_index)
+    }
+
     /// Resumes the reads whose read index is at most `published_index`.
     pub(super) fn release(&mut self, published_index: u64, events: &mut EventQueue) {
         while let Some((_, call, _)) =

@@ -70,6 +70,9 @@ pub(super) struct SharedState {
     pub scheduler: Scheduler,
     pub events: EventQueue,
     pub outbox: Outbox,
+    /// Whether something has happened that an earlier step of the iteration must act on, and that no queue shows. It
+    /// causes one more iteration, which clears it.
+    pub needs_iteration: bool,
     /// The time of the next Raft tick. Inputs that carry no time use it as an estimate of the current time.
     pub next_tick: Instant,
     /// Whether a graceful shutdown has begun.
@@ -108,6 +111,7 @@ impl SharedState {
             scheduler: Scheduler::new(config.scheduling),
             events: EventQueue::new(),
             outbox: Outbox::new(config.member),
+            needs_iteration: false,
             next_tick: now + config.heartbeat,
             is_stopping: false,
             is_removed: false,
@@ -187,6 +191,14 @@ impl SharedState {
     /// each publication would cause the same pages to be copied again.
     pub(super) fn defers_publishing(&self) -> bool {
         self.applies.is_within_replay_batch() && !self.is_history_behind()
+    }
+
+    /// Returns whether an event, a message that may be sent, or another output of Raft has not been taken.
+    pub(super) fn has_output(&self) -> bool {
+        let mut has_messages = self.outbox.has_messages(&self.raft)
+            && !self.markers.is_closing_rollback(self.raft.has_participated());
+        seeded!(SleepWithMessages, has_messages = false);
+        has_messages || !self.events.is_empty() || self.raft.has_local_output()
     }
 
     /// Begins a linearizable read for `call`.

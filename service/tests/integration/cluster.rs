@@ -74,8 +74,7 @@ impl TestCluster {
     pub(crate) fn run_round(&mut self) -> bool {
         self.nodes.iter_mut().for_each(Node::run_until_idle);
         self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
-        let polled = |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
-        self.held_messages.extend(self.nodes.iter_mut().flat_map(polled));
+        self.held_messages.extend(self.nodes.iter_mut().flat_map(|node| node.sent_messages.drain(..)));
         self.held_messages.retain(|message| message.is_urgent() || Some(message.from()) != self.muted_member);
         let passing = self.held_messages.extract_if(.., |message| match message {
             PeerMessage::Lease { body: LeaseBody::Request { id, .. }, .. } => Some(*id) != self.delayed_lease,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use engine::replica::message::Message as PeerMessage;
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
 use engine::types::MemberId;
@@ -97,6 +98,8 @@ pub(crate) struct Node {
     pub output_len_max: usize,
     /// Whether password jobs stay in their queue.
     pub holds_passwords: bool,
+    /// The messages that the replica has sent to its peers, until a test takes them.
+    pub sent_messages: Vec<PeerMessage>,
     /// The lengths of the history reads so far, in bytes.
     pub history_reads: Vec<usize>,
     /// The total size of the files that the running replica has had filled with zeroes, in bytes.
@@ -260,6 +263,7 @@ impl Node {
             blocked_ops: held,
             output_len_max: 0,
             holds_passwords: false,
+            sent_messages: Vec::new(),
             history_reads: Vec::new(),
             zeroed_bytes: 0,
             config,
@@ -588,6 +592,7 @@ impl Node {
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
         progressed |= dispatcher.has_pending_work();
         dispatcher.advance_replica(self.now, replica).unwrap();
+        self.sent_messages.extend(std::iter::from_fn(|| replica.poll_message()));
         progressed |= replica.has_more_work();
         dispatcher.serve_replica(self.now, replica).unwrap();
         while !self.holds_passwords

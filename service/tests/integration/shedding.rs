@@ -703,7 +703,7 @@ fn write_that_has_failed_with_an_unknown_outcome_is_not_sent_again() {
     on_both_threads(|mut scene| {
         let client = scene.client;
         let write = scene.hang_with(|node| node.send(client, PUT, &put("a", "1")));
-        while scene.follower().replica.poll_message().is_some() {}
+        scene.follower().sent_messages.clear();
         scene.wait_alone();
         assert_eq!(scene.follower().take_response::<()>(client, write), Err((14, TIMED_OUT.to_owned())));
         let revision = scene.cluster.nodes[0].replica.view().revision;
@@ -731,7 +731,7 @@ fn only_contender_that_is_shed_while_it_creates_its_key_removes_that_key() {
         {
             let scene = &mut *scene.borrow_mut();
             scene.follower().run_until_idle();
-            delayed.extend(std::iter::from_fn(|| scene.follower().replica.poll_message()));
+            delayed.append(&mut scene.follower().sent_messages);
             scene.cluster.run_for(Duration::from_secs(3));
         }
         assert!(poll().is_pending() && host.1.take().is_some());

@@ -249,6 +249,7 @@ impl Member {
             }
         }
         dispatcher.advance_replica(*now, replica).expect(NO_FAILURE);
+        while replica.poll_message().is_some() {}
         dispatcher.serve_replica(*now, replica).expect(NO_FAILURE);
         while dispatcher.poll_password().is_some() {}
         while let Some(call) = dispatcher.poll_concurrency_call() {

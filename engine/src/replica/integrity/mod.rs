@@ -287,7 +287,9 @@ impl IntegrityHandle<'_> {
     /// Returns whether the hash of the compaction at `revision` is still being computed. If so, `call`
     /// receives [`Event::Resume`] when it is ready.
     pub fn wait_for_hash(&mut self, revision: i64, call: CallId) -> bool {
-        self.integrity.hasher.wait_for(Revision(revision), call.into())
+        let is_pending = self.integrity.hasher.wait_for(Revision(revision), call.into());
+        self.shared.needs_iteration |= is_pending;
+        is_pending
     }
 
     /// Compares this member's hash of its current revision with the hashes of its peers.
@@ -300,6 +302,7 @@ impl IntegrityHandle<'_> {
             return events.push_back(Event::Resume { call: call.into() });
         }
         self.integrity.checker.begin_initial_check(call.into(), store.published_revision());
+        self.shared.needs_iteration = true;
     }
 }
 

@@ -215,6 +215,7 @@ impl MembershipHandle<'_> {
     /// quarantined, [`ApiError::NotCapable`] if the cluster version is too low, or [`ApiError::TooManyRequests`]
     /// if 64 changes are already pending. The change has no effect in these cases.
     pub fn submit(&mut self, now: Instant, call: CallId, change: MemberChange) -> Result<(), ApiError> {
+        self.shared.needs_iteration = true;
         self.membership.submit(now, call, change, self.shared, self.writes)
     }
 
@@ -233,6 +234,7 @@ impl MembershipHandle<'_> {
         if is_unfit && self.shared.raft.is_leader() && to != self.shared.config.member {
             return Err(ApiError::BadLeaderTransferee);
         }
+        self.shared.needs_iteration = true;
         let deadline = now + self.shared.config.request_timeout;
         self.membership.transfers.begin(call.into(), to, deadline, &mut self.shared.raft)
     }

@@ -306,7 +306,9 @@ impl RetentionHandle<'_> {
     /// this from [`MemberStatus::urgent_compaction`](super::view::MemberStatus::urgent_compaction). While the
     /// database is at its quota or a NOSPACE alarm is active, all compactions are urgent without this call.
     pub fn expedite_reclaim(&mut self, revision: Revision) {
+        self.shared.needs_iteration |= self.retention.reclaim.urgent_compaction() < Some(revision);
         self.retention.reclaim.expedite(revision, &mut self.shared.store);
+        self.retention.report_backlog(self.shared);
     }
 }
 

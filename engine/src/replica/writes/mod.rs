@@ -382,6 +382,15 @@ impl Writes {
         Some(Expired { id, deadline, may_take_effect: self.proposals.may_take_effect(id) })
     }
 
+    /// Returns whether [`Writes::flush`] would propose anything, apart from a batch that it has delayed.
+    pub(super) fn has_work(&self, shared: &SharedState) -> bool {
+        seeded!(SleepWithProposals, return false);
+        (self.proposals.has_batch() || self.proposals.has_lost() || self.proposals.is_forward_due())
+            && self.throttle.next_wakeup() == Wakeup::Never
+            && shared.raft.accepts_proposals()
+            && !shared.is_history_behind()
+    }
+
     /// Returns when a delayed batch must be flushed.
     pub(super) fn next_wakeup(&self) -> Wakeup {
         self.throttle.next_wakeup()
