@@ -35,7 +35,7 @@ pub enum SeededBug {
 }
 
 /// Engine bugs without a directed scenario that only have an effect in a cluster of several members.
-const CLUSTER_ONLY_BUGS: [Bug; 8] = [
+const CLUSTER_ONLY_BUGS: [Bug; 10] = [
     Bug::SendUnverifiedEntries,
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
@@ -44,6 +44,8 @@ const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::SnapshotWithoutLeases,
     Bug::SnapshotWithoutUsers,
     Bug::RepairDropsEntries,
+    Bug::SleepWithMessages,
+    Bug::SleepWithProposals,
 ];
 
 /// Bugs that only have an effect on a slow link.
@@ -233,6 +235,7 @@ impl Detection {
 /// Maps a phrase of a failure message to the name of the check that produces it. The first match wins.
 const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("panicked", "assertion"),
+    ("sleeps with work left", "no thread sleeps with work left"),
     ("a request was lost", "clients are served"),
     ("an acknowledged write is ignored", "calls see acknowledged writes"),
     ("a header hides stale data", "headers have the applied term"),

@@ -56,6 +56,7 @@
 //! - [`consensus`] and [`leader_stickiness`] check Raft's invariants.
 //! - [`memory_checker`] checks the limit on the memory held for clients.
 //! - [`scheduler_checker`] checks the work in each event-loop iteration.
+//! - [`sleep_checker`] checks that no thread sleeps with work left.
 //! - [`hash`] computes the expected `HashKV` result, and [`compaction_hashes`] compares members' hashes.
 //!
 //! [`trace`], [`coverage`], [`outcome`] and [`parallel`] record and summarize runs. [`new_seeds`] chooses the seeds of
@@ -94,6 +95,7 @@ pub mod scheduler_checker;
 pub mod seeds;
 pub mod service_thread;
 pub mod settings;
+pub mod sleep_checker;
 pub mod tasks;
 pub mod term_checker;
 pub mod trace;

@@ -15,6 +15,7 @@ use service::{ConnId, ConnKind, Dispatcher};
 use crate::connection::SimulatedConnection;
 use crate::http::{self, HttpConnection};
 use crate::scheduler_checker::SchedulerChecker;
+use crate::sleep_checker::SleepChecker;
 use crate::tasks::Tasks;
 
 /// The DER encoding of a client certificate for the user `root`. Only its name is ever read, so the random
@@ -98,6 +99,8 @@ pub struct ServiceThread {
     pub closed: Vec<(ClientId, &'static str)>,
     /// Checks the work in the thread's iterations.
     pub scheduler_checker: SchedulerChecker,
+    /// Checks that the thread sleeps only when it has nothing to do.
+    pub sleep_checker: SleepChecker,
     /// The tasks that serve Lock calls, Election calls and HTTP/1 connections.
     pub tasks: Tasks,
     /// The number of password jobs that have completed.
@@ -123,6 +126,7 @@ impl ServiceThread {
             sockets: BTreeMap::new(),
             closed: Vec::new(),
             scheduler_checker: SchedulerChecker::default(),
+            sleep_checker: SleepChecker::default(),
         }
     }
 
@@ -248,6 +252,7 @@ impl ServiceThread {
     pub fn write_sockets(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.was_shedding = store.status().shedding.is_some();
         while let Some(call) = self.dispatcher.poll_concurrency_call() {
+            self.sleep_checker.on_output(format_args!("a lock or election call"));
             self.tasks.spawn_concurrency_call(call);
         }
         self.flush(now, store)?;
@@ -270,10 +275,12 @@ impl ServiceThread {
         for conn in dirty {
             let Some(socket) = self.sockets.values_mut().find(|socket| socket.conn == conn) else { continue };
             while let accepted @ 1.. = socket.client.receive(self.dispatcher.output(conn, store)?) {
+                self.sleep_checker.on_output(format_args!("{accepted} bytes for a client"));
                 self.dispatcher.connections_mut().consume_output(now, conn, accepted);
             }
         }
         while let Some(conn) = self.dispatcher.connections_mut().admission_mut().poll_evicted() {
+            self.sleep_checker.on_output(format_args!("an eviction"));
             if let Some((&client, _)) = self.sockets.iter().find(|(_, socket)| socket.conn == conn) {
                 self.close(client, "evicted to free memory");
             }

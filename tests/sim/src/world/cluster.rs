@@ -9,7 +9,7 @@ use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
 use engine::membership::version::VersionSupport;
 use engine::replica::CallId;
-use engine::replica::message::Message;
+use engine::replica::message::{HashBody, Message};
 use engine::types::LeaseId;
 use raft::{ConfState, MemberId};
 use storage::disk::FileName;
@@ -23,9 +23,13 @@ use crate::network::NetworkProfile;
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
 
 impl World {
-    /// Checks the selected node's outgoing messages and sends them over the network.
-    pub(super) fn send_messages(&mut self) -> Result<(), RunError> {
-        while let Some(message) = self.process().replica.poll_message() {
+    /// Checks the selected node's outgoing `messages` and sends them over the network.
+    pub(super) fn send_messages(&mut self, messages: Vec<Message>) -> Result<(), RunError> {
+        for message in messages {
+            // The periodic corruption check takes one step at a time.
+            if !matches!(message, Message::Hash { body: HashBody::Request(_), .. }) {
+                self.on_output(format_args!("{message:?}"));
+            }
             self.consensus.on_send(self.selected, &message).map_err(RunError::Violation)?;
             let local_time = self.local_time();
             self.stickiness.on_send(self.selected, local_time, &message).map_err(RunError::Violation)?;

@@ -4,7 +4,7 @@
 //! server, it runs only when a client has written to it, when the replica thread wakes it, and on a slow timer.
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use engine::replica::view::ReadView;
 use service::ConnId;
@@ -14,6 +14,7 @@ use storage::sched::Wakeup;
 use super::{Process, ProcessEvent, RunError, World};
 use crate::coverage::CoveragePoint;
 use crate::scheduler_checker::SchedulerChecker;
+use crate::service_thread::ServiceThread;
 
 /// The time between two ticks of a frontend thread, apart from the random delay. The server's idle threads skip some.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -158,10 +159,11 @@ impl World {
         if frontend.is_resuming {
             frontend.is_resuming = !dispatcher.resume(now, &mut view.pin())?;
         }
-        dispatcher.serve_view(now, view)?;
-        thread.write_sockets(now, &mut view.pin())?;
-        let wakeup = thread.dispatcher.finish_view_iteration(now, view);
-        thread.scheduler_checker.check(now, view.scheduler(), wakeup).map_err(RunError::Violation)?;
+        let mut wakeup = run_steps(now, thread, view)?;
+        if !thread.has_input() && thread.sleep_checker.begin_probe(now, wakeup) {
+            wakeup = run_steps(now, thread, view)?;
+            thread.sleep_checker.end_probe().map_err(RunError::Violation)?;
+        }
         let sent_requests = view.flush_requests();
         let has_forwarded = fill(&mut frontend.requests, |batch| thread.dispatcher.poll_requests(batch));
         if sent_requests {
@@ -175,4 +177,13 @@ impl World {
         }
         Ok(sent_requests || has_forwarded || was_blocked || must_suspend)
     }
+}
+
+/// Runs the steps of a frontend thread's iteration that follow the input, and returns when they need the next one.
+fn run_steps(now: Instant, thread: &mut ServiceThread, view: &mut ReadView) -> Result<Wakeup, RunError> {
+    thread.dispatcher.serve_view(now, view)?;
+    thread.write_sockets(now, &mut view.pin())?;
+    let wakeup = thread.dispatcher.finish_view_iteration(now, view);
+    thread.scheduler_checker.check(now, view.scheduler(), wakeup).map_err(RunError::Violation)?;
+    Ok(wakeup)
 }

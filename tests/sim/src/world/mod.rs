@@ -646,8 +646,13 @@ impl World {
         self.now
     }
 
-    fn start_work(&mut self) -> Result<(), RunError> {
-        while let Some(work) = self.process().replica.poll_work() {
+    /// Starts `work` of the selected node's replica, and whatever follows from the items that complete at once.
+    fn start_work(&mut self, work: Vec<Work>) -> Result<(), RunError> {
+        let may_complete = work.iter().any(|work| !matches!(work, Work::Disk(..)));
+        let mut taken = work.into_iter();
+        while let Some(work) =
+            taken.next().or_else(|| may_complete.then(|| self.process().replica.poll_work()).flatten())
+        {
             match work {
                 Work::Disk(token, _) if token.owner == Owner::Wal && self.process().is_wal_blocked => {}
                 Work::Disk(token, op) => self.submit(token, op),

@@ -5,8 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use engine::replica::{self, InstallProgress};
+use engine::replica::message::Message;
+use engine::replica::{self, InstallProgress, Work};
 use engine::types::Revision;
+use storage::disk::Owner;
 use storage::sched::Wakeup;
 
 use super::{Node, Process, ProcessEvent, RunError, World};
@@ -49,23 +51,41 @@ impl World {
         let now = self.now();
         let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
         let process = process.as_mut().expect("the process runs");
-        let is_open = !process.is_closed();
         watch_clients.act(now, &mut process.threads, &process.replica);
         process.threads[0].read_sockets(now, &mut process.replica)?;
         self.receive_requests()?;
+        let mut wakeup = self.run_steps(now)?;
+        self.spend_work_time();
+        let has_changed_stage = self.advance_reopen()?;
+        let has_requests = self.send_responses();
+        let Process { threads, next_iteration, .. } = self.process();
+        wakeup = wakeup.or_now(has_changed_stage || has_requests || threads[0].has_input());
+        if next_iteration.is_none() && threads[0].sleep_checker.begin_probe(now, wakeup) {
+            wakeup = self.probe_replica_thread(now)?;
+        }
+        self.schedule_iteration(wakeup);
+        Ok(())
+    }
+
+    /// Runs the steps of an iteration that follow the input, and returns when they need the next one.
+    fn run_steps(&mut self, now: Instant) -> Result<Wakeup, RunError> {
+        let is_open = !self.process().is_closed();
+        let mut messages = Vec::new();
         if is_open {
-            self.run_replica(now)?;
+            messages = self.run_replica(now)?;
         } else {
             let Process { threads, replica, .. } = self.process();
             threads[0].dispatcher.serve_closed(now, replica)?;
         }
         self.start_password_job();
+        // The server starts the work before it continues the streamed responses, which can miss the cache.
+        let work = self.take_work();
         let Process { threads, replica, .. } = self.process();
         threads[0].write_sockets(now, replica)?;
         self.deliver_to_clients(0)?;
         if is_open {
-            self.start_work()?;
-            self.send_messages()?;
+            self.start_work(work)?;
+            self.send_messages(messages)?;
             self.check_replica()?;
         }
 
@@ -77,12 +97,47 @@ impl World {
             dispatcher.finish_iteration(replica.scheduler())
         };
         scheduler_checker.check(now, replica.scheduler(), wakeup).map_err(RunError::Violation)?;
-        self.spend_work_time();
-        let has_changed_stage = self.advance_reopen()?;
-        let has_requests = self.send_responses();
-        let has_input = self.process().threads[0].has_input();
-        self.schedule_iteration(wakeup.or_now(has_changed_stage || has_requests || has_input));
-        Ok(())
+        Ok(wakeup)
+    }
+
+    /// Tells the replica thread's sleep checker that the current iteration has produced `output`.
+    pub(super) fn on_output(&mut self, output: std::fmt::Arguments<'_>) {
+        self.process().threads[0].sleep_checker.on_output(output);
+    }
+
+    /// Takes the work of the selected node's replica, unless that is closed.
+    fn take_work(&mut self) -> Vec<Work> {
+        let process = self.process();
+        if process.is_closed() {
+            Vec::new()
+        } else {
+            std::iter::from_fn(|| process.replica.poll_work()).collect()
+        }
+    }
+
+    /// Runs another iteration without input, for the [sleep checker](crate::sleep_checker).
+    fn probe_replica_thread(&mut self, now: Instant) -> Result<Wakeup, RunError> {
+        let left = self.take_work();
+        for work in &left {
+            match work {
+                // Group commit holds a block back until the write in flight completes.
+                Work::Disk(token, _) if token.owner == Owner::Wal => {}
+                Work::Disk(_, op) => self.on_output(format_args!("the operation {op}")),
+                Work::Checkpoint(_) | Work::Prefault(_) | Work::Populate(_) => {
+                    self.on_output(format_args!("a job for a blocking thread"));
+                }
+            }
+        }
+        self.start_work(left)?;
+        let indexes =
+            |world: &World| (world.replica().raft().last_index(), world.replica().published().index);
+        let before = indexes(self);
+        let wakeup = self.run_steps(now)?;
+        if indexes(self) != before {
+            self.on_output(format_args!("an entry that was appended or applied"));
+        }
+        self.process().threads[0].sleep_checker.end_probe().map_err(RunError::Violation)?;
+        Ok(wakeup.or_now(self.send_responses()))
     }
 
     /// Schedules the replica thread's next iteration, unless an earlier one is in the queue.
@@ -102,20 +157,23 @@ impl World {
         }
     }
 
-    /// Advances the replica, the scans and the watchers, and dispatches the replica's events.
-    fn run_replica(&mut self, now: Instant) -> Result<(), RunError> {
+    /// Advances the replica, the scans and the watchers, and dispatches the replica's events. Returns the messages
+    /// for the peers, which it takes before the events, as the server does.
+    fn run_replica(&mut self, now: Instant) -> Result<Vec<Message>, RunError> {
         let verified = Revision(self.checker.model().revision());
         let Process { threads, replica, .. } = self.process();
         // Pin the last verified revision, so that no record is reclaimed before a dump has contained it.
         let pin = threads[0].dispatcher.pin_revision(verified);
         threads[0].dispatcher.advance_replica(now, replica)?;
         drop(pin);
+        let messages = std::iter::from_fn(|| replica.poll_message()).collect();
         let published = replica.store().published_revision();
         self.checker.observe_revision(published.0);
 
         // The dispatcher would discard the events of the calls that bypass it, so take those out first.
         let mut events = Vec::new();
         while let Some(event) = self.process().replica.poll_event() {
+            self.on_output(format_args!("{event:?}"));
             let is_handled = match &event {
                 replica::Event::Applied { call, result, .. } => {
                     self.on_change_response(*call, result) || self.on_auth_response(*call, result)?
@@ -130,7 +188,7 @@ impl World {
         while let Some(frontend) = self.process().replica.poll_view_wakeup() {
             self.wake_frontend(frontend);
         }
-        Ok(())
+        Ok(messages)
     }
 
     /// Checks the invariants of consensus on the selected node, and looks for coverage points.
@@ -157,6 +215,7 @@ impl World {
         let dispatcher = &mut threads[0].dispatcher;
         if let Some(job) = dispatcher.poll_password() {
             *running = Some(job);
+            self.on_output(format_args!("a password job"));
             self.schedule_in_process(PASSWORD_TIME, ProcessEvent::Password);
         }
     }
