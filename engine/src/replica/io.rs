@@ -16,6 +16,7 @@ use super::{
     Work,
 };
 use crate::command::RequestId;
+use crate::error::ApiError;
 use crate::mvcc::history::cold::LoadRequest;
 
 /// The disk.
@@ -207,7 +208,7 @@ impl Replica {
     /// Events for read views and for the replica's own requests are delivered as a side effect.
     pub fn poll_event(&mut self) -> Option<Event> {
         use Caller::{Client, Internal, View};
-        let SharedState { events, views, store, outbox, applies, .. } = &mut self.shared;
+        let SharedState { events, views, store, outbox, applies, needs_iteration, .. } = &mut self.shared;
         loop {
             match events.pop_front()? {
                 Event::Applied { call: Client(call), result, timings } => {
@@ -228,7 +229,9 @@ impl Replica {
                 }
                 Event::Applied { call: Internal(InternalCall::Detached), .. } => {}
                 Event::Resume { call: Internal(InternalCall::Verification) } => self.integrity.on_read(true),
-                Event::Failed { call: Internal(InternalCall::Verification), .. } => {
+                Event::Failed { call: Internal(InternalCall::Verification), error } => {
+                    // The verification can ask the new leader at once. After other errors, it waits for a tick.
+                    *needs_iteration |= error == ApiError::LeaderChanged;
                     self.integrity.on_read(false)
                 }
                 Event::Resume { call: Internal(InternalCall::Quota) } => self.space.on_read(true),
