@@ -527,6 +527,8 @@ impl Replica {
             Caller::Internal(InternalCall::LeaseRevoke) => self.leases.on_revoke_completed(result.is_ok()),
             Caller::Internal(InternalCall::LeaseCheckpoint) => {
                 self.leases.on_checkpoint_completed(result.is_ok());
+                // The next checkpoint may have waited for this one.
+                self.shared.needs_iteration |= result.is_ok();
             }
             Caller::Internal(InternalCall::NoSpaceAlarm) => self.space.on_alarm_completed(),
             call => self.shared.events.push_back(Event::Applied { call, result, timings }),

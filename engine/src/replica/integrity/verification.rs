@@ -144,7 +144,10 @@ impl Verification {
     /// a damaged one.
     pub(super) fn advance(&mut self, now: Instant, mut verifier: Verifier<'_>) -> Result<(), Fatal> {
         let step = std::mem::replace(&mut self.step, Step::AwaitingLeader);
+        let had_begun = !matches!(step, Step::AwaitingLeader);
         self.step = verifier.next_step(now, step)?;
+        // A verification that must start again need not wait for a tick.
+        verifier.shared.needs_iteration |= had_begun && matches!(self.step, Step::AwaitingLeader);
         Ok(())
     }
 }
