@@ -80,6 +80,9 @@ pub struct Config {
     /// kept if the disk is short of space. With zero, the leader does not wait for a lagging follower before
     /// it compacts the Raft log.
     pub catch_up_wal_bytes: u64,
+    /// The size of the writes of its own clients that a member should have pending, in bytes; see
+    /// [`Config::write_capacity`].
+    pub pending_write_bytes_max: u64,
     /// A follower stops receiving while its Raft log holds more than this many bytes in memory and it has entries
     /// to apply. It acknowledges entries once they are in its WAL, so while it catches up, the leader's window does
     /// not limit how far applying falls behind.
@@ -158,6 +161,7 @@ impl Config {
             wal: wal::Config::default(),
             wal_target_bytes_min: 16 << 20,
             catch_up_wal_bytes: 2 << 30,
+            pending_write_bytes_max: 8 << 20,
             follower_log_bytes_max: 32 << 20,
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,
@@ -199,11 +203,12 @@ impl Config {
 
     /// Returns how many writes of its own clients a member should have pending, and their total size in bytes.
     ///
-    /// Both are an eighth of the limits beyond which the leader rejects proposals, so that the members of a
+    /// Both are at most an eighth of the limits beyond which the leader rejects proposals, so that the members of a
     /// cluster do not reach those limits together. Further writes should wait before they are admitted.
     #[inline]
     pub fn write_capacity(&self) -> (usize, usize) {
-        (self.raft.apply_gap_max.div_ceil(8) as usize, self.raft.uncommitted_bytes_max.div_ceil(8) as usize)
+        let bytes = self.raft.uncommitted_bytes_max.div_ceil(8).min(self.pending_write_bytes_max);
+        (self.raft.apply_gap_max.div_ceil(8) as usize, bytes as usize)
     }
 
     /// Returns whether this member is the only initial member of its cluster.

@@ -33,10 +33,6 @@ const DIRTY_INDEX_MEMORY_DIVISOR: u64 = 32;
 /// The checksums that make the hash of a compaction cheap may take the memory divided by this.
 const KEPT_ROWS_MEMORY_DIVISOR: u64 = 16;
 
-/// The uncommitted entries have room for at least this many requests of the maximum size, if they would with ample
-/// memory. Every member may have one in flight, and the leader drops what a follower forwards beyond the limit.
-const UNCOMMITTED_REQUESTS_MIN: u64 = 8;
-
 /// The smallest memory limit that is supported. The sizing guide names it.
 const SUPPORTED_MEMORY_BYTES_MIN: u64 = 128 << 20;
 
@@ -107,13 +103,17 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
 ///
 /// | Buffer | Share of the memory |
 /// |---|---|
-/// | Entries that the leader has not committed, or that a follower has not applied | 1/16, or 1/32 |
+/// | Writes that the leader has not committed | 1/128 for each member |
+/// | Entries that a follower has not applied | 1/32 |
 /// | Applied entries that the leader has not sent to a slow follower | 1/64 |
 /// | Entries in flight, which the leader may have read from the WAL | 1/64 for each follower |
 /// | History that is not written yet | 1/16 |
 /// | The cache of the history | 1/64 |
 ///
 /// The history derives the limits of its two caches of disk reads itself. Each takes 1/32, or a few large values.
+///
+/// Raft's own limit on uncommitted entries does not shrink, because the leader drops what a follower forwards beyond it.
+/// The limits above make writes wait before that, also if the other members have more memory.
 fn fit_to_memory(settings: &mut replica::Config, memory_bytes: u64) {
     let share = usize::try_from(memory_bytes / HISTORY_MAPPING_MEMORY_DIVISOR).unwrap_or(usize::MAX);
     settings.history.mapped_bytes = settings.history.mapped_bytes.min(share);
@@ -122,50 +122,27 @@ fn fit_to_memory(settings: &mut replica::Config, memory_bytes: u64) {
     settings.kept_rows_bytes_max = memory_bytes / KEPT_ROWS_MEMORY_DIVISOR;
 
     let scale = |bytes: u64| (bytes * memory_bytes.min(AMPLE_MEMORY_BYTES)).div_ceil(AMPLE_MEMORY_BYTES);
-    let raft = &mut settings.raft;
-    let requests_bytes = (settings.request_bytes_max as u64).saturating_mul(UNCOMMITTED_REQUESTS_MIN);
-    raft.uncommitted_bytes_max =
-        requests_bytes.clamp(scale(raft.uncommitted_bytes_max), raft.uncommitted_bytes_max);
-    raft.inflight_bytes_max = scale(raft.inflight_bytes_max);
-    raft.memory_bytes = scale(raft.memory_bytes);
+    settings.raft.inflight_bytes_max = scale(settings.raft.inflight_bytes_max);
+    settings.raft.memory_bytes = scale(settings.raft.memory_bytes);
+    settings.pending_write_bytes_max = scale(settings.pending_write_bytes_max);
     settings.follower_log_bytes_max = scale(settings.follower_log_bytes_max);
     settings.history_unwritten_max = scale(settings.history_unwritten_max as u64) as usize;
     settings.history.cache_bytes = scale(settings.history.cache_bytes as u64) as usize;
 }
 
-/// Warns if the process may use less memory than is supported with `config`.
+/// Warns if the process may use less memory than is supported with `config`, or than its clients may take.
 pub(super) fn warn_of_small_memory(config: &Config, log: &Logger) {
-    let Some(bytes) = tuning::probe::memory::memory_bytes() else { return };
-    let Some((needed_bytes, remedy)) = memory_shortage(bytes, config.max_request_bytes) else { return };
-    log.warn(
-        "the member has so little memory that large writes may get it killed",
-        &[("memory-bytes", &bytes), ("needed-bytes", &needed_bytes), ("remedy", &remedy)],
-    );
-}
-
-/// Returns the memory that a member needs and the remedy, if `memory_bytes` is less than that.
-fn memory_shortage(memory_bytes: u64, request_bytes_max: u64) -> Option<(u64, &'static str)> {
-    let needed_bytes =
-        request_bytes_max.saturating_mul(SUPPORTED_MEMORY_REQUESTS_MIN).max(SUPPORTED_MEMORY_BYTES_MIN);
-    let remedy = if memory_bytes < SUPPORTED_MEMORY_BYTES_MIN {
-        "give the member more memory"
-    } else {
-        "give the member more memory, or lower --max-request-bytes"
-    };
-    (memory_bytes < needed_bytes).then_some((needed_bytes, remedy))
-}
-
-/// Creates and logs the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
-pub(super) fn client_memory(config: &Config, index_bytes: u64, log: &Logger) -> service::ClientMemory {
+    if let Some(bytes) = tuning::probe::memory::memory_bytes()
+        && let Some((needed_bytes, remedy)) = memory_shortage(bytes, config.max_request_bytes)
+    {
+        log.warn(
+            "the member has so little memory that large writes may get it killed",
+            &[("memory-bytes", &bytes), ("needed-bytes", &needed_bytes), ("remedy", &remedy)],
+        );
+    }
+    // The index only lowers the default, which is below half of the memory in any case.
     let limits = MemoryLimits::read();
-    let (bytes, source) = match config.client_memory_bytes {
-        0 => default_client_memory(limits, index_bytes),
-        bytes => (bytes, "--kontiki-client-memory-bytes"),
-    };
-    let bytes_min = request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES).saturating_mul(4);
-    let source = if bytes < bytes_min as u64 { "--max-request-bytes" } else { source };
-    let bytes = bytes.max(bytes_min as u64);
-    log.info("limiting the memory for clients", &[("limit-bytes", &bytes), ("source", &source)]);
+    let (bytes, source) = client_memory_bytes(config, limits, 0);
     if let Some(cgroup_bytes) = limits.cgroup_bytes
         && bytes > cgroup_bytes / 2
     {
@@ -175,7 +152,35 @@ pub(super) fn client_memory(config: &Config, index_bytes: u64, log: &Logger) -> 
             &[("limit-bytes", &bytes), ("cgroup-bytes", &cgroup_bytes), ("remedy", &remedy)],
         );
     }
+}
+
+/// Returns the memory that a member needs and the remedy, if `memory_bytes` is less than that.
+fn memory_shortage(memory_bytes: u64, request_bytes_max: u64) -> Option<(u64, &'static str)> {
+    let needed_bytes =
+        request_bytes_max.saturating_mul(SUPPORTED_MEMORY_REQUESTS_MIN).max(SUPPORTED_MEMORY_BYTES_MIN);
+    let remedy = if memory_bytes < SUPPORTED_MEMORY_BYTES_MIN {
+        "give the member more memory"
+    } else {
+        "give the member more memory, or lower --max-request-bytes to 1/64 of it"
+    };
+    (memory_bytes < needed_bytes).then_some((needed_bytes, remedy))
+}
+
+/// Creates and logs the limit on the memory held for clients.
+pub(super) fn client_memory(config: &Config, index_bytes: u64, log: &Logger) -> service::ClientMemory {
+    let (bytes, source) = client_memory_bytes(config, MemoryLimits::read(), index_bytes);
+    log.info("limiting the memory for clients", &[("limit-bytes", &bytes), ("source", &source)]);
     service::ClientMemory::new(usize::try_from(bytes).unwrap_or(usize::MAX))
+}
+
+/// Returns that limit, and what it follows from. It leaves room for a few requests of the maximum size.
+fn client_memory_bytes(config: &Config, limits: MemoryLimits, index_bytes: u64) -> (u64, &'static str) {
+    let (bytes, source) = match config.client_memory_bytes {
+        0 => default_client_memory(limits, index_bytes),
+        bytes => (bytes, "--kontiki-client-memory-bytes"),
+    };
+    let bytes_min = request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES).saturating_mul(4) as u64;
+    if bytes < bytes_min { (bytes_min, "--max-request-bytes") } else { (bytes, source) }
 }
 
 /// Returns the default of `--kontiki-client-memory-bytes`, and what it follows from.
@@ -276,7 +281,7 @@ mod tests {
 
     fn buffers(settings: &replica::Config) -> [u64; 6] {
         [
-            settings.raft.uncommitted_bytes_max,
+            settings.write_capacity().1 as u64,
             settings.raft.inflight_bytes_max,
             settings.raft.memory_bytes,
             settings.follower_log_bytes_max,
@@ -288,10 +293,10 @@ mod tests {
     #[test]
     fn buffers_of_the_log_and_the_history_take_at_most_a_quarter_of_the_memory() {
         for memory_mib in [SUPPORTED_MEMORY_BYTES_MIN >> 20, 192, 256, 512, 1000, 1024] {
-            let [uncommitted, inflight, applied, unapplied, unwritten, cache] =
+            let [pending, inflight, applied, unapplied, unwritten, cache] =
                 buffers(&fitted(memory_mib, 1536 << 10));
-            // Raft keeps eight times as many applied entries for a slow follower.
-            let leader = uncommitted + 8 * applied + 2 * inflight;
+            // There are up to seven members, and Raft keeps eight times as many applied entries for a slow follower.
+            let leader = 7 * pending + 8 * applied + 2 * inflight;
             let total = leader.max(unapplied + inflight) + unwritten + cache;
             assert!(total <= (memory_mib << 20) / 4, "{total} bytes in {memory_mib} MiB");
         }
@@ -305,11 +310,15 @@ mod tests {
         }
     }
 
+    /// Regression test: a pause of a small leader's disk, or larger followers, made it drop forwarded writes.
     #[test]
-    fn small_leader_has_room_for_a_large_request_of_each_member() {
-        let uncommitted_mib =
-            |request_mib: usize| fitted(256, request_mib << 20).raft.uncommitted_bytes_max >> 20;
-        assert_eq!([1, 4, 48].map(uncommitted_mib), [16, 32, 64]);
+    fn small_leader_makes_forwarded_writes_wait_long_before_it_would_drop_them() {
+        let (_, forwarded_bytes) = fitted(1024, 1536 << 10).write_capacity();
+        for memory_mib in [128, 192, 256] {
+            let leader = fitted(memory_mib, 1536 << 10);
+            let held_bytes = leader.history_unwritten_max + 4 * forwarded_bytes + leader.write_capacity().1;
+            assert!((held_bytes as u64) < leader.raft.uncommitted_bytes_max, "{memory_mib} MiB");
+        }
     }
 
     #[test]
