@@ -73,8 +73,8 @@ pub fn remedy(limit: &str) -> &'static str {
             "open fewer streams per connection, or use more connections; see --max-concurrent-streams"
         }
         MEMORY_FULL_ALL => {
-            "this client held the most memory; check that it reads its responses, reduce its \
-             watchers and concurrent requests, or give the member more memory (see --kontiki-client-memory-bytes)"
+            "this client had a silent upload, or held the most memory; check that it sends its requests and reads its \
+             responses, reduce its watchers and concurrent requests, or give the member more memory (see --kontiki-client-memory-bytes)"
         }
         "handshake timeout" | "header timeout" | MESSAGE_TIMEOUT => {
             "the client did not finish sending in time; check for a hung client or a slow network"

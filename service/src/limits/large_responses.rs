@@ -5,6 +5,9 @@
 //! those hold enough to make room. It waits for downloads for at most [`DOWNLOAD_WAIT_MAX`], and for nothing else. It is
 //! then built, and calls are ended as usual if that exceeds the limit.
 //!
+//! A later response that fits may overtake a waiting one, but only while that still waits for a response that is older
+//! than itself. A steady stream of smaller responses would otherwise keep it waiting for ever.
+//!
 //! Only the server decides how long it takes to build a unary response, which can be many seconds if it is short of CPU
 //! time. A streamed response also depends on its client, so others wait for it only briefly.
 //!
@@ -40,15 +43,23 @@ pub(crate) fn peak_bytes(len: usize, pair_count: usize) -> usize {
 }
 
 /// A response that is being built or sent.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct Response {
     /// The memory that is charged for it, in bytes.
     held_bytes: usize,
     /// The memory that it will need before it is sent, in bytes.
     peak_bytes: usize,
     is_sending: bool,
+    /// The time at which it asked to be built.
+    since: Instant,
     /// The time from which others no longer wait for it. There is none while a unary response is being built.
     silent_at: Option<Instant>,
+}
+
+impl Response {
+    fn new(since: Instant) -> Response {
+        Response { held_bytes: 0, peak_bytes: 0, is_sending: false, since, silent_at: None }
+    }
 }
 
 /// A response that has not been allowed yet.
@@ -64,8 +75,8 @@ struct Waiting {
 pub(crate) struct SharedResponses {
     /// The responses by their thread and their local call.
     responses: BTreeMap<(usize, u64), Response>,
-    /// The threads that have waiting responses in the order of their turns, each with the peak of its next one in bytes.
-    turns: Vec<(usize, usize)>,
+    /// The threads that have waiting responses in the order of their turns, each with its next one.
+    turns: Vec<(usize, Waiting)>,
 }
 
 /// The memory that the next response of a thread can have now, and what it can wait for.
@@ -77,6 +88,8 @@ struct Outlook {
     expected_bytes: usize,
     /// Whether any response is being built.
     is_building: bool,
+    /// The earliest time at which one of the responses that it can wait for asked to be built.
+    oldest_since: Option<Instant>,
 }
 
 impl Outlook {
@@ -84,41 +97,57 @@ impl Outlook {
         let awaits_downloads = peak_bytes <= self.expected_bytes && now < since + DOWNLOAD_WAIT_MAX;
         peak_bytes <= self.room_bytes || !(self.is_building || awaits_downloads)
     }
+
+    /// Returns whether later responses may be built before `waiting`.
+    fn may_overtake(self, now: Instant, waiting: Waiting) -> bool {
+        let awaits_older = self.oldest_since.is_some_and(|oldest| oldest <= waiting.since);
+        waiting.peak_bytes <= self.room_bytes || (awaits_older && now < waiting.since + DOWNLOAD_WAIT_MAX)
+    }
 }
 
 impl SharedResponses {
     /// Returns the outlook of a response before which come those of the first `turn` threads in `turns`.
     fn outlook(&self, now: Instant, turn: usize, free: FreeMemory) -> Outlook {
-        let (mut free_bytes, mut advancing_bytes, mut is_building) = (free.bytes, 0, false);
-        for response in self.responses.values().filter(|it| it.silent_at.is_none_or(|at| now < at)) {
+        let advancing = || self.responses.values().filter(|it| it.silent_at.is_none_or(|at| now < at));
+        let (mut free_bytes, mut advancing_bytes) = (free.bytes, 0);
+        for response in advancing() {
             let reserved_bytes = response.peak_bytes.saturating_sub(response.held_bytes);
             free_bytes = free_bytes.saturating_sub(reserved_bytes);
             advancing_bytes += response.held_bytes + reserved_bytes;
-            is_building |= !response.is_sending;
         }
-        // An earlier response that fits keeps its room, because its thread may not have noticed that yet.
-        let mut room_bytes = free_bytes.saturating_sub(free.limit_bytes / RESERVE_DIVISOR);
-        for &(_, peak_bytes) in &self.turns[..turn] {
-            room_bytes = room_bytes.checked_sub(peak_bytes).unwrap_or(room_bytes);
-        }
-        let expected_bytes = match (turn, advancing_bytes) {
-            (0, 0) => 0,
-            (0, _) => free_bytes + advancing_bytes,
-            _ => usize::MAX,
+        let mut outlook = Outlook {
+            room_bytes: free_bytes.saturating_sub(free.limit_bytes / RESERVE_DIVISOR),
+            expected_bytes: match (turn, advancing_bytes) {
+                (0, 0) => 0,
+                (0, _) => free_bytes + advancing_bytes,
+                _ => usize::MAX,
+            },
+            is_building: advancing().any(|response| !response.is_sending),
+            oldest_since: advancing().map(|response| response.since).min(),
         };
-        Outlook { room_bytes, expected_bytes, is_building }
+        for &(_, earlier) in &self.turns[..turn] {
+            // An earlier response that fits keeps its room, because its thread may not have noticed that yet.
+            let left_bytes = outlook.room_bytes.checked_sub(earlier.peak_bytes).unwrap_or(outlook.room_bytes);
+            outlook.room_bytes = if outlook.may_overtake(now, earlier) { left_bytes } else { 0 };
+        }
+        outlook
     }
 
     /// Reserves the memory for a response of `thread` that may be built.
-    fn begin(&mut self, thread: usize, Waiting { conn, peak_bytes, .. }: Waiting) {
-        self.responses.insert((thread, conn.0.to_u64()), Response { peak_bytes, ..Response::default() });
+    fn begin(&mut self, thread: usize, Waiting { conn, peak_bytes, since }: Waiting) {
+        self.responses.insert((thread, conn.0.to_u64()), Response { peak_bytes, ..Response::new(since) });
     }
 
-    /// Records that the next response of `thread` needs `peak_bytes`. A thread that had no turn gets the last one.
-    fn join(&mut self, thread: usize, peak_bytes: usize) {
+    /// Returns a response of `thread`, and adds it if it was too small to ask whether it may be built.
+    fn response(&mut self, now: Instant, thread: usize, conn: ConnId) -> &mut Response {
+        self.responses.entry((thread, conn.0.to_u64())).or_insert_with(|| Response::new(now))
+    }
+
+    /// Records the `next` response of `thread`. A thread that had no turn gets the last one.
+    fn join(&mut self, thread: usize, next: Waiting) {
         match self.turns.iter_mut().find(|(other, _)| *other == thread) {
-            Some(turn) => turn.1 = peak_bytes,
-            None => self.turns.push((thread, peak_bytes)),
+            Some(turn) => turn.1 = next,
+            None => self.turns.push((thread, next)),
         }
     }
 
@@ -150,7 +179,7 @@ impl LargeResponses {
     /// Records that the response of `conn` is being assembled or converted, and is charged with `held_bytes`.
     pub(crate) fn on_building(&mut self, now: Instant, conn: ConnId, held_bytes: usize, is_streamed: bool) {
         let mut shared = lock(&self.shared);
-        let response = shared.responses.entry((self.thread, conn.0.to_u64())).or_default();
+        let response = shared.response(now, self.thread, conn);
         let earlier = response.silent_at.filter(|_| !response.is_sending);
         let silent_at = is_streamed.then(|| earlier.unwrap_or(now + SILENCE_TIME));
         *response = Response { held_bytes, is_sending: false, silent_at, ..*response };
@@ -166,10 +195,10 @@ impl LargeResponses {
         is_converted: bool,
     ) {
         let mut shared = lock(&self.shared);
-        let response = shared.responses.entry((self.thread, conn.0.to_u64())).or_default();
+        let response = shared.response(active_at, self.thread, conn);
         let peak_bytes = if is_converted { 0 } else { response.peak_bytes };
         let silent_at = Some(active_at + SILENCE_TIME);
-        *response = Response { held_bytes, peak_bytes, is_sending: true, silent_at };
+        *response = Response { held_bytes, peak_bytes, is_sending: true, silent_at, ..*response };
     }
 
     /// Records that `conn` no longer holds a large response.
@@ -193,7 +222,7 @@ impl LargeResponses {
             shared.begin(self.thread, waiting);
         } else {
             if self.waiting.is_empty() {
-                shared.join(self.thread, peak_bytes);
+                shared.join(self.thread, waiting);
             }
             self.waiting.push(client, waiting);
         }
@@ -230,10 +259,13 @@ impl LargeResponses {
                 allowed = Some(waiting.conn);
                 break;
             }
+            if !outlook.may_overtake(now, waiting) {
+                break;
+            }
             self.waiting.end_turn(client);
         }
         match self.waiting.peek() {
-            Some((_, next)) => shared.join(self.thread, next.peak_bytes),
+            Some((_, &next)) => shared.join(self.thread, next),
             None => shared.leave(self.thread),
         }
         allowed
@@ -305,6 +337,24 @@ mod tests {
 
         assert!(!second.start(end, OTHER, conn(4), 300, free(200)));
         assert_eq!(pop(&mut second, end + SILENCE_TIME, 200), Some(conn(4)), "the download has stopped");
+    }
+
+    #[test]
+    fn smaller_responses_stop_overtaking_when_the_older_ones_have_ended() {
+        for small_thread in 0..2 {
+            let (mut threads, start) = (threads(), Instant::now());
+            let later = start + CHECK_INTERVAL;
+            assert!(threads[small_thread].start(start, READER, conn(1), 100, free(700)));
+            assert!(!threads[0].start(start, OTHER, conn(2), 650, free(700)));
+            assert!(threads[small_thread].start(later, READER, conn(3), 100, free(700)));
+            threads[small_thread].remove(conn(1));
+            assert!(!threads[small_thread].start(later, READER, conn(4), 100, free(700)));
+            assert_eq!([0, small_thread].map(|thread| pop(&mut threads[thread], later, 700)), [None, None]);
+            threads[small_thread].remove(conn(3));
+            assert_eq!(pop(&mut threads[0], later, 700), Some(conn(2)));
+            threads[0].remove(conn(2));
+            assert_eq!(pop(&mut threads[small_thread], later, 700), Some(conn(4)));
+        }
     }
 
     #[test]
