@@ -211,6 +211,15 @@ impl Config {
         (self.raft.apply_gap_max.div_ceil(8) as usize, bytes as usize)
     }
 
+    /// Returns the size of the entries that are not yet both committed and durable, above which a leader makes further
+    /// writes wait, in bytes. It is at most three quarters of the size at which Raft rejects them.
+    ///
+    /// A write completes once a quorum has it, so a leader whose disk is the slowest collects more than the writes in flight.
+    #[inline]
+    pub fn leader_backlog_bytes_max(&self) -> u64 {
+        6 * self.write_capacity().1 as u64
+    }
+
     /// Returns whether this member is the only initial member of its cluster.
     pub(super) fn is_sole_initial_member(&self) -> bool {
         self.initial_members.len() == 1

@@ -298,7 +298,7 @@ impl Replica {
     }
 
     /// Returns whether the driver should stop reading entries and proposals from peers, because too much
-    /// unwritten history or too many unapplied entries are held in memory.
+    /// unwritten history or too many entries are held in memory.
     ///
     /// A leader with a full disk keeps reading, since the requests that free space may be among them.
     pub fn needs_backpressure(&self) -> bool {

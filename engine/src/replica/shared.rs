@@ -174,7 +174,8 @@ impl SharedState {
     /// See [`Replica::needs_backpressure`](super::Replica::needs_backpressure).
     pub(super) fn needs_backpressure(&self) -> bool {
         if self.raft.is_leader() {
-            return self.is_history_behind();
+            let is_log_behind = self.raft.pending_bytes() > self.config.leader_backlog_bytes_max();
+            return self.is_history_behind() || (is_log_behind && !self.log.wal().needs_space());
         }
         self.exceeds_unwritten_limit()
             || (self.raft.memory_bytes() > self.config.follower_log_bytes_max && !self.applies.is_empty())

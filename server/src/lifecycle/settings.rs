@@ -103,7 +103,7 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
 ///
 /// | Buffer | Share of the memory |
 /// |---|---|
-/// | Writes that the leader has not committed | 1/128 for each member |
+/// | Entries that are not yet committed and durable on the leader | 3/64 |
 /// | Entries that a follower has not applied | 1/32 |
 /// | Applied entries that the leader has not sent to a slow follower | 1/64 |
 /// | Entries in flight, which the leader may have read from the WAL | 1/64 for each follower |
@@ -281,7 +281,7 @@ mod tests {
 
     fn buffers(settings: &replica::Config) -> [u64; 6] {
         [
-            settings.write_capacity().1 as u64,
+            settings.leader_backlog_bytes_max(),
             settings.raft.inflight_bytes_max,
             settings.raft.memory_bytes,
             settings.follower_log_bytes_max,
@@ -293,10 +293,10 @@ mod tests {
     #[test]
     fn buffers_of_the_log_and_the_history_take_at_most_a_quarter_of_the_memory() {
         for memory_mib in [SUPPORTED_MEMORY_BYTES_MIN >> 20, 192, 256, 512, 1000, 1024] {
-            let [pending, inflight, applied, unapplied, unwritten, cache] =
+            let [backlog, inflight, applied, unapplied, unwritten, cache] =
                 buffers(&fitted(memory_mib, 1536 << 10));
-            // There are up to seven members, and Raft keeps eight times as many applied entries for a slow follower.
-            let leader = 7 * pending + 8 * applied + 2 * inflight;
+            // Raft keeps eight times as many applied entries for a slow follower.
+            let leader = backlog + 8 * applied + 2 * inflight;
             let total = leader.max(unapplied + inflight) + unwritten + cache;
             assert!(total <= (memory_mib << 20) / 4, "{total} bytes in {memory_mib} MiB");
         }
@@ -316,8 +316,8 @@ mod tests {
         let (_, forwarded_bytes) = fitted(1024, 1536 << 10).write_capacity();
         for memory_mib in [128, 192, 256] {
             let leader = fitted(memory_mib, 1536 << 10);
-            let held_bytes = leader.history_unwritten_max + 4 * forwarded_bytes + leader.write_capacity().1;
-            assert!((held_bytes as u64) < leader.raft.uncommitted_bytes_max, "{memory_mib} MiB");
+            let held_bytes = leader.leader_backlog_bytes_max() + 4 * forwarded_bytes as u64;
+            assert!(held_bytes < leader.raft.uncommitted_bytes_max, "{memory_mib} MiB");
         }
     }
 

@@ -46,7 +46,7 @@ use crate::error::RpcError;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
 use crate::limits::cpu::CpuShares;
-use crate::limits::writes::{self, WriteQueue};
+use crate::limits::writes::WriteQueue;
 use crate::route::Method;
 use crate::rpc::concurrency::cancel::CancelToken;
 use crate::stats::{Counters, Stats, Usage};
@@ -430,6 +430,6 @@ impl Dispatcher {
 #[inline]
 fn write_capacity(replica: &Replica) -> (usize, usize) {
     let (config, raft) = (replica.config(), replica.raft());
-    let pending_bytes = if raft.is_leader() { raft.pending_bytes() } else { 0 };
-    writes::capacity_beside(config.write_capacity(), pending_bytes, config.raft.uncommitted_bytes_max)
+    let is_log_behind = raft.is_leader() && raft.pending_bytes() > config.leader_backlog_bytes_max();
+    if is_log_behind { (0, 0) } else { config.write_capacity() }
 }

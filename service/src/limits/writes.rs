@@ -24,19 +24,6 @@ use crate::limits::fair_queue::FairQueue;
 /// usual value, it amounts to about 50 ms, and does not bind before the number of Kubernetes' updates does.
 const SHARES_IN_FLIGHT: u64 = 32;
 
-/// Returns `capacity`, or no room if the entries that are not yet committed and durable on the leader approach the
-/// `pending_bytes_max` at which Raft refuses proposals.
-///
-/// A write completes once a quorum has it, so a leader whose disk is the slowest collects more than its writes in flight.
-#[inline]
-pub(crate) fn capacity_beside(
-    capacity: (usize, usize),
-    pending_bytes: u64,
-    pending_bytes_max: u64,
-) -> (usize, usize) {
-    if pending_bytes > pending_bytes_max / 4 * 3 { (0, 0) } else { capacity }
-}
-
 /// The charges of a write that has been proposed and has no outcome yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteInFlight {
@@ -249,13 +236,6 @@ mod tests {
             queue.on_completed(writes[0]);
             assert!(queue.admits(capacity));
         }
-    }
-
-    #[test]
-    fn writes_wait_for_a_slow_disk_of_the_leader_before_raft_would_refuse_them() {
-        let queue = WriteQueue::new(SHARE_UNITS);
-        assert!(queue.admits(capacity_beside(CAPACITY, 48, 64)));
-        assert!(!queue.admits(capacity_beside(CAPACITY, 49, 64)));
     }
 
     #[test]

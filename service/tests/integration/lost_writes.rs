@@ -88,3 +88,29 @@ fn write_whose_call_ends_while_there_is_no_leader_is_never_proposed() {
         assert_eq!(versions(&mut cluster, client), [("a".to_owned(), 1)]);
     });
 }
+
+/// Regression test: the leader went on reading forwarded writes, and dropped those beyond Raft's limit.
+#[test]
+fn leader_whose_wal_lags_makes_writes_wait_before_raft_would_reject_them() {
+    let mut cluster = TestCluster::led_by_first(3);
+    let (own, forwarding) = (cluster.connect(0), cluster.connect(1));
+    // A write that fails its comparison leaves the history alone, which could otherwise cause backpressure too.
+    let put =
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("a", &"v".repeat(1 << 20)))) };
+    let txn = pb::TxnRequest { failure: vec![put], ..Default::default() };
+    cluster.nodes[0].block_wal(true);
+    while !cluster.nodes[0].replica.needs_backpressure() {
+        cluster.call::<pb::TxnResponse>(1, forwarding, "/etcdserverpb.KV/Txn", &txn).unwrap();
+    }
+    let leader = &mut cluster.nodes[0];
+    let pending_bytes = leader.replica.raft().pending_bytes();
+    assert!(pending_bytes < leader.replica.config().raft.uncommitted_bytes_max / 5 * 4, "{pending_bytes}");
+    let waiting = leader.send(own, PUT, &super::put("b", "1"));
+    cluster.run_until_idle();
+    assert_eq!(cluster.nodes[0].replica.raft().pending_bytes(), pending_bytes);
+
+    cluster.nodes[0].block_wal(false);
+    cluster.run_until_idle();
+    assert!(!cluster.nodes[0].replica.needs_backpressure());
+    cluster.nodes[0].take_response::<pb::PutResponse>(own, waiting).unwrap();
+}
