@@ -94,7 +94,7 @@ fn write_whose_call_ends_while_there_is_no_leader_is_never_proposed() {
 fn leader_whose_wal_lags_makes_writes_wait_before_raft_would_reject_them() {
     let mut cluster = TestCluster::led_by_first(3);
     let (own, forwarding) = (cluster.connect(0), cluster.connect(1));
-    // A write that fails its comparison leaves the history alone, which could otherwise cause backpressure too.
+    // A put in the branch that is not taken leaves the history alone, which could otherwise cause backpressure too.
     let put =
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("a", &"v".repeat(1 << 20)))) };
     let txn = pb::TxnRequest { failure: vec![put], ..Default::default() };
