@@ -17,7 +17,7 @@ members: 3
 # The DNS domain of the Kubernetes cluster. It cannot be changed after the installation.
 clusterDomain: cluster.local
 
-# The storage quota in bytes. The volume should be three times as large.
+# The storage quota in bytes. The volume should be four times as large.
 quotaBytes: 2147483648
 
 # How much history is kept. Keep this also under kube-apiserver, which cannot compact a full store itself.
