@@ -1,6 +1,6 @@
 //! Checks that an event loop never goes to sleep while it has output or work left.
 //!
-//! Whatever is left would wait for the next input or timer tick, which nobody notices on a busy member. The check does
+//! Whatever is left would wait for the next input or timer tick, which a busy member would hide. The check does
 //! not ask the replica or the dispatcher what is left, because their list is what it tests. It instead *probes* a thread
 //! that wants to sleep: the thread runs another iteration at the same time and without input, which must produce nothing.
 //!
@@ -21,7 +21,7 @@ const PROBE_INTERVAL: u64 = 3;
 #[derive(Clone, Debug, Default)]
 pub struct SleepChecker {
     sleep_count: u64,
-    /// What the probe in progress has produced.
+    /// The descriptions of the output of the probe in progress.
     probed: Option<Vec<String>>,
 }
 
