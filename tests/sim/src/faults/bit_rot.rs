@@ -5,7 +5,7 @@
 
 use storage::disk::mem::MemDisk;
 use storage::disk::{Disk, FileName};
-use storage::pager::layout::Meta;
+use storage::pager::layout::{Meta, offset_of};
 use storage::pager::page::{PAGE_SIZE, PageNo};
 use storage::wal::layout::{HEADER_BYTES, Header};
 use storage::wal::{EntryId, inspect};
@@ -13,6 +13,9 @@ use storage::wal::{EntryId, inspect};
 use super::{is_tail_loss, populate_and_kill};
 use crate::outcome::{Outcome, Summary};
 use crate::world::{RunError, World};
+
+/// One in this many flips in the index is moved to the root page of the newest checkpoint.
+const ROOT_FLIP_INTERVAL: u64 = 4;
 
 /// A kind of file, or a part of a file, in which bits are flipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +85,11 @@ pub fn bit_flips_for_seed(region: Region, seed: u64, flips: u64) -> Summary {
     }
     for flip in 0..flips {
         let Some((file, offset, bit)) = pick_bit(&mut world, region, flip) else { break };
+        // Nearly all pages of the index file are free, so random flips alone would rarely damage anything.
+        let aims_at_root = region == Region::Index && flip.is_multiple_of(ROOT_FLIP_INTERVAL);
+        let root = metas(world.disk()).max_by_key(|meta| meta.generation).and_then(|meta| meta.root);
+        let offset =
+            root.filter(|_| aims_at_root).map_or(offset, |no| offset_of(no) + offset % PAGE_SIZE as u64);
         let mut disk = world.disk().clone();
         let unprotected = is_in_unprotected_tail(&mut disk, file, offset);
         let has_other_meta = region == Region::Meta && has_two_metas(&disk);
@@ -150,10 +158,14 @@ pub fn pick_bit(world: &mut World, region: Region, index: u64) -> Option<(FileNa
 
 /// Returns whether both meta pages are valid. If so, recovery must succeed with either of them and the WAL.
 fn has_two_metas(disk: &MemDisk) -> bool {
+    metas(disk).count() == 2
+}
+
+/// Returns the valid meta pages of the index.
+fn metas(disk: &MemDisk) -> impl Iterator<Item = Meta> {
     let content = disk.content(FileName::Index).unwrap_or_default();
     let pages = content.as_chunks::<PAGE_SIZE>().0;
-    let metas = (0..2).map(|slot| Meta::decode(PageNo(slot), pages.get(slot as usize)?).ok());
-    metas.flatten().count() == 2
+    (0..2).filter_map(|slot| Meta::decode(PageNo(slot), pages.get(slot as usize)?).ok())
 }
 
 /// Returns whether a byte lies in a WAL block that no later block records as durable. Recovery cannot
