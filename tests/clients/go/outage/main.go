@@ -22,20 +22,19 @@ package main
 import (
 	"bufio"
 	"context"
-	"crypto/tls"
 	"flag"
 	"fmt"
 	"log"
 	"net"
 	"net/http"
 	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"time"
 
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kontiki/tests/clients/outage/certs"
 )
 
 const (
@@ -70,7 +69,7 @@ func main() {
 	flag.Parse()
 	log.SetFlags(log.Lmicroseconds | log.LUTC)
 
-	members, tlsConfig := strings.Split(*endpoints, ","), loadCertificates(*certificates)
+	members, tlsConfig := strings.Split(*endpoints, ","), certs.Load(*certificates)
 	value := strings.Repeat("v", *valueBytes)
 	tcpBalancer, readyzBalancer := startHAProxy(members, *metricsPort)
 	all, direct := connect(tlsConfig, members...), connect(tlsConfig, members[0])
@@ -155,18 +154,6 @@ func oneIf(condition bool) int {
 		return 1
 	}
 	return 0
-}
-
-func loadCertificates(certificates string) *tls.Config {
-	tlsConfig, err := transport.TLSInfo{
-		TrustedCAFile: filepath.Join(certificates, "ca.crt"),
-		CertFile:      filepath.Join(certificates, "client.crt"),
-		KeyFile:       filepath.Join(certificates, "client.key"),
-	}.ClientConfig()
-	if err != nil {
-		log.Fatalf("cannot load the certificates: %v", err)
-	}
-	return tlsConfig
 }
 
 // probe requests url as the kubelet does, on a new connection each time, and records the answers. A refused

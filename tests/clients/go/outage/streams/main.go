@@ -21,15 +21,15 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+
+	"kontiki/tests/clients/outage/certs"
 )
 
 const (
@@ -108,14 +108,7 @@ func oneIf(condition bool) int {
 }
 
 func connect(certificates, endpoint string) *grpc.ClientConn {
-	tlsConfig, err := transport.TLSInfo{
-		TrustedCAFile: filepath.Join(certificates, "ca.crt"),
-		CertFile:      filepath.Join(certificates, "client.crt"),
-		KeyFile:       filepath.Join(certificates, "client.key"),
-	}.ClientConfig()
-	if err != nil {
-		log.Fatalf("cannot load the certificates: %v", err)
-	}
+	tlsConfig := certs.Load(certificates)
 	connection, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(credentials.NewTLS(tlsConfig)), grpc.WithNoProxy())
 	if err != nil {
 		log.Fatalf("cannot create a client for %s: %v", endpoint, err)

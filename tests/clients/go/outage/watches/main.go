@@ -21,16 +21,16 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/version"
-	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
+
+	"kontiki/tests/clients/outage/certs"
 )
 
 const (
@@ -128,14 +128,7 @@ func printCounts(groups [][]*watch, matches func(*watch) bool) {
 }
 
 func connect(certificates string, endpoints ...string) *clientv3.Client {
-	tlsConfig, err := transport.TLSInfo{
-		TrustedCAFile: filepath.Join(certificates, "ca.crt"),
-		CertFile:      filepath.Join(certificates, "client.crt"),
-		KeyFile:       filepath.Join(certificates, "client.key"),
-	}.ClientConfig()
-	if err != nil {
-		log.Fatalf("cannot load the certificates: %v", err)
-	}
+	tlsConfig := certs.Load(certificates)
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints: endpoints, TLS: tlsConfig, Logger: zap.NewNop(),
 		DialTimeout: dialTimeout, DialKeepAliveTime: keepAliveTime, DialKeepAliveTimeout: keepAliveTimeout,
