@@ -225,6 +225,12 @@ raft::seeded_bugs! {
     ResendChunksAfterSilence,
     /// An export gives up at the first damaged record.
     ExportWithoutSalvage,
+    /// The choice of a source for a restore compares the revisions of two members before their logs.
+    RankRevisionBeforeLog,
+    /// The choice of a source for a restore compares sources that belong to different foundings.
+    RankAcrossFoundings,
+    /// The revision of a restored cluster is derived from the chosen source alone.
+    BumpFromChosenSource,
     /// A member whose disk is full does not count as stuck.
     IgnoreFullDisk,
     /// A member whose WAL writes do not complete does not count as stuck.

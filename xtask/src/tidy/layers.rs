@@ -11,12 +11,13 @@ struct Layer {
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 15] = [
+const LAYERS: [Layer; 16] = [
     Layer { folder: "raft", may_use: &[] },
     Layer { folder: "tuning", may_use: &[] },
     Layer { folder: "tests/http2", may_use: &[] },
     Layer { folder: "storage", may_use: &["raft"] },
     Layer { folder: "engine", may_use: &["storage", "raft"] },
+    Layer { folder: "recovery", may_use: &["engine", "storage", "raft"] },
     Layer { folder: "net", may_use: &[] },
     Layer { folder: "peer", may_use: &["engine", "storage", "raft"] },
     Layer { folder: "service", may_use: &["peer", "net", "engine", "storage", "raft"] },
@@ -24,17 +25,18 @@ const LAYERS: [Layer; 15] = [
     Layer { folder: "load", may_use: &["net"] },
     Layer {
         folder: "tests/sim",
-        may_use: &["test-client", "service", "peer", "net", "engine", "storage", "raft"],
+        may_use: &["test-client", "service", "peer", "net", "recovery", "engine", "storage", "raft"],
     },
     Layer {
         folder: "server",
-        may_use: &["client", "service", "peer", "net", "engine", "storage", "raft", "tuning"],
+        may_use: &["client", "service", "peer", "net", "recovery", "engine", "storage", "raft", "tuning"],
     },
-    Layer { folder: "backup", may_use: &["client", "net", "engine", "storage", "raft"] },
+    Layer { folder: "backup", may_use: &["client", "net", "recovery", "engine", "storage", "raft"] },
     Layer {
         folder: "cli",
         may_use: &[
-            "server", "backup", "client", "load", "service", "net", "engine", "storage", "raft", "tuning",
+            "server", "backup", "client", "load", "service", "net", "recovery", "engine", "storage", "raft",
+            "tuning",
         ],
     },
     Layer { folder: "bin", may_use: &["cli", "server"] },
@@ -83,7 +85,7 @@ const BOUNDARIES: [Boundary; 9] = [
         remedy: "raft must be deterministic; pass the value in as an argument, or use a BTreeMap",
     },
     Boundary {
-        inside: &["storage/src/", "engine/src/"],
+        inside: &["storage/src/", "engine/src/", "recovery/src/"],
         except: &["storage/src/pager/"],
         words: &["std::net", "Instant::now", "SystemTime::now"],
         remedy: "the engine is sans-IO; pass in the time and I/O completions from the server",
@@ -99,6 +101,7 @@ const BOUNDARIES: [Boundary; 9] = [
             "raft/src/",
             "storage/src/",
             "engine/src/",
+            "recovery/src/",
             "net/src/",
             "peer/src/",
             "service/src/",
@@ -115,6 +118,7 @@ const BOUNDARIES: [Boundary; 9] = [
             "raft/src/",
             "storage/src/",
             "engine/src/",
+            "recovery/src/",
             "net/src/",
             "peer/src/",
             "service/src/",
@@ -129,6 +133,7 @@ const BOUNDARIES: [Boundary; 9] = [
         inside: &[
             "storage/src/",
             "engine/src/",
+            "recovery/src/",
             "server/src/datadir/",
             "server/src/lifecycle/",
             "server/src/migration/",

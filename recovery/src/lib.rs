@@ -1,0 +1,3 @@
+//! What Kontiki's tools do with the data of a member that is not running.
+
+#![forbid(unsafe_code)]
