@@ -58,7 +58,6 @@ pub use run::{Level, ReadTls, RunOptions, run};
 pub use select::RestorePoint;
 pub use target::Target;
 pub use time::Time;
-pub use timeline::safe_revision;
 
 /// Receives the progress of a long operation: the name of the current step, the units of work that are
 /// complete, and the total for that step.

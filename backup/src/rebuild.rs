@@ -16,7 +16,6 @@ use crate::select::{RestorePoint, candidates};
 use crate::spool::snapshot_revision;
 use crate::target::Target;
 use crate::time::Time;
-use crate::timeline;
 
 /// A restore to a time warns if it may lack writes that were made more than this long before that time.
 const UNCERTAINTY_MAX: Duration = Duration::from_secs(5);
@@ -58,7 +57,7 @@ pub struct Rebuilt {
 impl Rebuilt {
     /// Returns the `--bump-revision` with which a restored cluster starts far above every revision in the target.
     pub fn safe_bump(&self) -> i64 {
-        timeline::safe_revision(self.highest_revision) - self.last_row_revision
+        recovery::plan::safe_revision(self.highest_revision) - self.last_row_revision
     }
 }
 

@@ -7,10 +7,6 @@
 
 use crate::catalog::Chain;
 
-/// The distance that a restore keeps from every revision in the target. It covers a week of 1,500 writes per
-/// second that the backup has missed.
-const REVISION_MARGIN: i64 = 1_000_000_000;
-
 /// Returns the number of the first chain of the timeline of `chain`. Without evidence, that is the chain itself.
 pub(crate) fn of(chain: &Chain) -> u32 {
     chain.end.map_or(chain.number, |end| end.timeline)
@@ -34,14 +30,6 @@ pub(crate) fn last_backups(chains: &[Chain]) -> impl Iterator<Item = &Chain> {
 pub(crate) fn abandoned(chains: &[Chain]) -> impl Iterator<Item = &Chain> {
     let current = chains.iter().rfind(|chain| !chain.is_empty()).map(of);
     last_backups(chains).filter(move |chain| Some(of(chain)) != current)
-}
-
-/// Returns the revision at which a restored cluster can start if clients are known to have seen the revision `highest`.
-///
-/// The result is rounded, so that members which are restored one after another agree on it while the old cluster
-/// is still writing.
-pub fn safe_revision(highest: i64) -> i64 {
-    (highest / REVISION_MARGIN + 2).saturating_mul(REVISION_MARGIN)
 }
 
 #[cfg(test)]
@@ -72,13 +60,5 @@ mod tests {
         let kept = |number, timeline| ending(chain(number, &[(5, 100)], &[0]), timeline, 9);
         let chains = [kept(1, 1), removed(2), kept(3, 1), removed(4), kept(5, 4)];
         assert_eq!(last_backups(&chains).map(|chain| chain.number).collect::<Vec<_>>(), [3, 5]);
-    }
-
-    #[test]
-    fn safe_revision_is_far_above_the_highest_one() {
-        for highest in [0, 1, REVISION_MARGIN - 1, REVISION_MARGIN, 2 * REVISION_MARGIN + 15] {
-            assert!(safe_revision(highest) > highest + REVISION_MARGIN, "{highest}");
-        }
-        assert_eq!(safe_revision(4711), safe_revision(9000));
     }
 }

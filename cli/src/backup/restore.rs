@@ -15,7 +15,7 @@ use crate::new_file::{self, NewFile};
 use crate::output::note;
 use crate::undo::IntoClusterArgs;
 use crate::utl::restore::{NewMemberArgs, RestoreError};
-use crate::utl::summary::SourceSummary;
+use crate::utl::summary;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -156,8 +156,7 @@ fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<Rebuilt, BackupErro
     let file = NewFile::create(path, args.overwrite)?;
     new_file::remove_if_interrupted(vec![file.temporary_path()]);
     let rebuilt = rebuild(args, file.file(), |error| file.error(error).into())?;
-    let len = file.file().metadata().map_err(|error| file.error(error))?.len();
-    let summary = SourceSummary::of_rebuilt(file.file(), len, &rebuilt).map_err(RestoreError::from)?;
+    let summary = summary::of_rebuilt(file.file(), &rebuilt).map_err(RestoreError::from)?;
     file.finish()?;
     print(format_args!("Saved revision {} as {}.\n{summary}", rebuilt.revision, path.display()))?;
     print(format_args!(

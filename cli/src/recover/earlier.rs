@@ -8,19 +8,18 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use recovery::plan::{EarlierData, founding_name};
+use recovery::source::SourceSummary;
 use server::config::Config;
 use storage::deletion::{self, Evidence};
 
 use super::error::{RecoverError, finding};
-use super::files::EarlierData;
-use super::rank::founding_name;
 use super::set_aside;
-use super::source::recorded_hash;
+use super::snapshot::recorded_hash;
 use crate::new_file::{NewFile, directory_of};
 use crate::output::{counted, shell_path};
-use crate::utl::export;
 use crate::utl::member::{DirArgs, StoppedMember};
-use crate::utl::summary::SourceSummary;
+use crate::utl::{export, summary};
 
 /// Describes the members that restores have set aside in the directories of `config`. The printed commands export them
 /// to the directory `out`.
@@ -105,7 +104,8 @@ fn kept_exports(export: &Path) -> Result<Vec<(u32, PathBuf)>, RecoverError> {
     Ok(kept)
 }
 
-fn name_of(path: &Path) -> String {
+/// Returns the last component of `path`.
+pub(super) fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
@@ -122,11 +122,7 @@ fn preview(data_dir: &Path, wal_dir: &Path) -> Result<SourceSummary, RecoverErro
 
 fn read_export(path: &Path) -> Result<SourceSummary, RecoverError> {
     let file = File::open(path).map_err(RecoverError::io("read", path))?;
-    let len = file.metadata().map_err(RecoverError::io("read", path))?.len();
-    let mut summary = SourceSummary::of_snapshot(&file, len)
-        .map_err(|error| RecoverError::Snapshot(path.to_owned(), error))?;
-    summary.add_listed_loss(path);
-    Ok(summary)
+    summary::of_file(&file, path).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))
 }
 
 /// Describes the data at `path`. Data that cannot be read is listed too, because the cause may be temporary.

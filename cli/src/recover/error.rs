@@ -4,10 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use engine::snapshot::bbolt::read;
+use recovery::plan::PlanError;
 use server::datadir::{DataDirError, member_dir};
 
-use super::members::MembersError;
-use super::rank::RankError;
 use super::set_aside::UNFINISHED;
 use super::settings::SettingsError;
 use crate::backup_source::FutureTime;
@@ -30,9 +29,7 @@ pub(crate) enum RecoverError {
     #[error(transparent)]
     NewFile(#[from] NewFileError),
     #[error(transparent)]
-    Rank(#[from] RankError),
-    #[error(transparent)]
-    Members(#[from] MembersError),
+    Plan(#[from] PlanError),
     #[error(transparent)]
     Confirm(#[from] NotConfirmed),
     #[error("cannot {operation} {path}: {error}")]

@@ -8,11 +8,12 @@ use std::io::{Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use recovery::plan::{EarlierData, Plan};
+use recovery::source::{Contents, Member};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::error::RecoverError;
-use super::source::{Contents, Member};
 use crate::new_file::NewFile;
 
 /// The version of both formats.
@@ -38,17 +39,6 @@ pub(super) struct Summary {
     pub set_aside: Vec<EarlierData>,
 }
 
-/// A member or an export that an earlier recovery has set aside on a host.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct EarlierData {
-    pub path: String,
-    /// The founding as `--founding` names it, or `None` if the data cannot be read.
-    pub founding: Option<String>,
-    pub revision: i64,
-    /// Complete sentences about the data, and the commands that make it a source.
-    pub description: String,
-}
-
 /// The result of exporting a member.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -59,40 +49,18 @@ pub(super) enum Data {
     Lost(String),
 }
 
-/// Everything on which the hosts of a restore must agree.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Plan {
-    /// The name of the chosen source.
-    pub source: String,
-    /// The hash of the plan's snapshot, in hexadecimal.
-    pub sha256: String,
-    /// The revision of the snapshot's last row, from which a restore counts its bump.
-    pub last_row_revision: i64,
-    /// The highest revision of any source. A member above it has writes that the plan has not considered.
-    pub known_revision: i64,
-    /// The revision at which the new cluster starts.
-    pub revision: i64,
-    /// The `--initial-cluster-token` of the new cluster.
-    pub token: String,
-    pub members: Vec<Member>,
-    /// The losses that the operator has confirmed. They are only a record.
-    pub losses: Vec<String>,
-}
-
-impl Plan {
-    /// Returns the server flags that make `member` a member of the new cluster.
-    pub(super) fn flags_of(&self, member: &Member) -> Vec<String> {
-        let mut pairs = Vec::new();
-        for Member { name, peer_urls, .. } in &self.members {
-            pairs.extend(peer_urls.iter().map(|url| format!("{name}={url}")));
-        }
-        vec![
-            format!("--name={}", member.name),
-            format!("--initial-advertise-peer-urls={}", member.peer_urls.join(",")),
-            format!("--initial-cluster={}", pairs.join(",")),
-            format!("--initial-cluster-token={}", self.token),
-        ]
+/// Returns the server flags that make `member` a member of the new cluster of `plan`.
+pub(super) fn flags_of(plan: &Plan, member: &Member) -> Vec<String> {
+    let mut pairs = Vec::new();
+    for Member { name, peer_urls, .. } in &plan.members {
+        pairs.extend(peer_urls.iter().map(|url| format!("{name}={url}")));
     }
+    vec![
+        format!("--name={}", member.name),
+        format!("--initial-advertise-peer-urls={}", member.peer_urls.join(",")),
+        format!("--initial-cluster={}", pairs.join(",")),
+        format!("--initial-cluster-token={}", plan.token),
+    ]
 }
 
 /// The fields with which both files begin.

@@ -3,55 +3,77 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::ptr;
 
-use ::backup::{ChainSummary, Error, Identities, Rebuilt, RestorePoint, Target};
-use engine::snapshot::bbolt::read::hashed_len;
+use ::backup::{ChainSummary, Error, Identities, Rebuilt, RestorePoint, Target, Time};
+use engine::snapshot::bbolt::read::{self, hashed_len};
+use recovery::plan::{Findings, Unreadable};
+use recovery::source::{Contents, Source, SourceKind, SourceSummary};
 
 use super::error::RecoverError;
-use super::files::{Data, EarlierData, JsonFile, Summary};
-use super::source::{Contents, Kind, Member, Source, Unreadable, modified_ms};
+use super::files::{Data, JsonFile, Summary};
+use super::snapshot::{self, modified_ms};
 use super::summarize::export_path;
 use crate::backup_source::show_progress;
 use crate::output::note;
-use crate::utl::summary::SourceSummary;
+use crate::utl::summary;
 
 /// Everything that the arguments show.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
-    /// The members that have a summary, with or without data.
-    pub summarized: Vec<Member>,
-    pub sources: Vec<Source>,
-    pub unreadable: Vec<Unreadable>,
+pub(super) struct Gathered {
+    pub findings: Findings,
     /// The names of the members whose WAL directory is absent or empty, each with that directory.
     pub missing_wals: Vec<(String, String)>,
-    /// The name of each member that has a summary, with the data that earlier recoveries have set aside on its host.
-    pub set_aside: Vec<(String, Vec<EarlierData>)>,
-    /// The highest revision that a backup has seen in any of its chains.
-    pub backup_revision: i64,
+    /// The location of each source of `findings`, in the same order.
+    locations: Vec<Location>,
 }
 
-impl Findings {
+/// The place of the snapshot of a source.
+#[derive(Debug)]
+pub(super) enum Location {
+    /// The export of a member belongs at this path, and is needed only if it is chosen.
+    Member(PathBuf),
+    Snapshot(PathBuf),
+    /// A chain was rebuilt into this temporary file. The backup received its last revision at `time`.
+    Backup {
+        file: File,
+        time: Time,
+    },
+}
+
+impl Gathered {
     /// Reads each of `arguments`. A backup is read at `point`, and decrypted with the keys in the files `identities`.
-    pub(super) fn gather(
+    pub(super) fn read(
         arguments: &[String],
         point: RestorePoint,
         identities: &[PathBuf],
-    ) -> Result<Findings, RecoverError> {
-        let mut findings = Findings::default();
+    ) -> Result<Gathered, RecoverError> {
+        let mut gathered = Gathered::default();
         for argument in arguments {
             let path = Path::new(argument);
             if path.is_dir() || argument.contains("://") {
-                findings.add_backup(argument, point, identities)?;
+                gathered.add_backup(argument, point, identities)?;
             } else {
-                findings.add_file(path)?;
+                gathered.add_file(path)?;
             }
         }
-        Ok(findings)
+        Ok(gathered)
     }
 
-    /// Returns the highest revision that clients are known to have been able to see, in any founding.
-    pub(super) fn highest_revision(&self) -> i64 {
-        self.sources.iter().map(|source| source.contents.revision).fold(self.backup_revision, i64::max)
+    /// Returns the location of `source`, which must be one of the findings.
+    pub(super) fn location(&self, source: &Source) -> &Location {
+        let position = self.findings.sources.iter().position(|own| ptr::eq(own, source));
+        &self.locations[position.expect("the source is one of the findings")]
+    }
+
+    fn add_source(&mut self, name: String, location: Location, contents: Contents) {
+        let kind = match location {
+            Location::Member(_) => SourceKind::Member,
+            Location::Snapshot(_) => SourceKind::Snapshot,
+            Location::Backup { .. } => SourceKind::Backup,
+        };
+        self.findings.sources.push(Source { name, kind, contents });
+        self.locations.push(location);
     }
 
     fn add_file(&mut self, path: &Path) -> Result<(), RecoverError> {
@@ -67,26 +89,22 @@ impl Findings {
         hashed_len(len).map_err(|_| RecoverError::NoHash(path.to_owned()))?;
         note(format_args!("Checking {}...", path.display()));
         let invalid = |error| RecoverError::Snapshot(path.to_owned(), error);
-        let mut summary = SourceSummary::of_snapshot(&file, len).map_err(invalid)?;
-        summary.add_listed_loss(path);
-        let mut contents = Contents::read(&file, &summary).map_err(invalid)?;
+        let summary = summary::of_file(&file, path).map_err(invalid)?;
+        let mut contents = describe(&file, &summary).map_err(invalid)?;
         contents.first_seen_ms = modified_ms(path);
-        let name = path.display().to_string();
-        self.sources.push(Source { name, kind: Kind::Snapshot(path.to_owned()), contents });
+        self.add_source(path.display().to_string(), Location::Snapshot(path.to_owned()), contents);
         Ok(())
     }
 
     fn add_summary(&mut self, summary: Summary, path: &Path) {
         let name = summary.member.name.clone();
         self.missing_wals.extend(summary.missing_wal.map(|wal| (name.clone(), wal)));
-        self.set_aside.push((name.clone(), summary.set_aside));
+        self.findings.set_aside.push((name.clone(), summary.set_aside));
         match summary.data {
-            Data::Exported(contents) => {
-                self.sources.push(Source { name, kind: Kind::Member(export_path(path)), contents });
-            }
-            Data::Lost(reason) => self.unreadable.push(Unreadable { name, reason }),
+            Data::Exported(contents) => self.add_source(name, Location::Member(export_path(path)), contents),
+            Data::Lost(reason) => self.findings.unreadable.push(Unreadable { name, reason }),
         }
-        self.summarized.push(summary.member);
+        self.findings.summarized.push(summary.member);
     }
 
     /// Adds a source for each chain that may be meant. An old chain that cannot be read must not prevent the recovery
@@ -105,7 +123,7 @@ impl Findings {
             return Err(RecoverError::NoBackup(url.to_owned()));
         }
         let mut failures = Vec::new();
-        let sources_before = self.sources.len();
+        let sources_before = self.findings.sources.len();
         for chain in chains_at(&chains, point) {
             let name = format!("{}#{}", url.trim_end_matches('/'), chain.chain);
             note(format_args!("Reading {name}..."));
@@ -116,12 +134,13 @@ impl Findings {
                 Err(error) => failures.push((name, error)),
             }
         }
-        if self.sources.len() == sources_before {
+        if self.findings.sources.len() == sources_before {
             return Err(failure(
                 failures.pop().map_or_else(|| not_covered(&chains, point), |(_, error)| error),
             ));
         }
-        self.unreadable
+        self.findings
+            .unreadable
             .extend(failures.into_iter().map(|(name, error)| Unreadable { name, reason: error.to_string() }));
         Ok(())
     }
@@ -134,9 +153,8 @@ impl Findings {
         first_seen_ms: Option<i64>,
     ) -> Result<(), RecoverError> {
         let invalid = |error| RecoverError::Snapshot(PathBuf::from(&name), error);
-        let len = file.metadata().map_err(RecoverError::io("read", Path::new(&name)))?.len();
-        let summary = SourceSummary::of_rebuilt(&file, len, rebuilt).map_err(invalid)?;
-        let mut contents = Contents::read(&file, &summary).map_err(invalid)?;
+        let summary = summary::of_rebuilt(&file, rebuilt).map_err(invalid)?;
+        let mut contents = describe(&file, &summary).map_err(invalid)?;
         contents.first_seen_ms = first_seen_ms;
         contents.may_have_other_writes = rebuilt.is_outdated;
         // Otherwise the warnings are among the losses.
@@ -145,10 +163,14 @@ impl Findings {
                 note(format_args!("warning: {name}: {warning}"));
             }
         }
-        self.backup_revision = self.backup_revision.max(rebuilt.highest_revision);
-        self.sources.push(Source { name, kind: Kind::Backup { file, time: rebuilt.time }, contents });
+        self.findings.backup_revision = self.findings.backup_revision.max(rebuilt.highest_revision);
+        self.add_source(name, Location::Backup { file, time: rebuilt.time }, contents);
         Ok(())
     }
+}
+
+fn describe(file: &File, summary: &SourceSummary) -> Result<Contents, read::Error> {
+    snapshot::describe(file, |database, on_version| Contents::read(database, summary, on_version))
 }
 
 /// Writes the state of `chain` at `point` to `file`. If the newest state is damaged, it writes the last intact one.
@@ -220,7 +242,7 @@ fn first_time_ms(chains: &[ChainSummary], chain: &ChainSummary) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use ::backup::{RestorableRange, SnapshotSummary, Time};
+    use ::backup::{RestorableRange, SnapshotSummary};
 
     use super::*;
 

@@ -6,25 +6,24 @@
 //! | Command | Reads | Writes | Modules |
 //! |---|---|---|---|
 //! | `summarize` | A stopped member | Its summary and its export | `summarize`, `settings`, `old_data` |
-//! | `plan` | Summaries, snapshot files, backups | The plan and its snapshot | `plan`, `gather`, `rank`, `members`, `report` |
+//! | `plan` | Summaries, snapshot files, backups | The plan and its snapshot | `plan`, `gather`, `report` |
 //! | `restore` | The plan and its snapshot | The member's directories | `restore`, `settings`, `old_data`, `set_aside` |
 //!
-//! The modules `rank`, `members` and `report` make the decisions, and do no I/O. The export and the restore themselves
-//! are those of `kontiki utl`. The module `earlier` lists the data that earlier runs have set aside.
+//! The decisions are not made here, but in [`recovery::source`] and [`recovery::plan`], where the simulator tests them. The
+//! export and the restore themselves are those of `kontiki utl`. The module `snapshot` reads the file of a source, and
+//! `earlier` lists the data that earlier runs have set aside.
 
 mod earlier;
 mod error;
 mod files;
 mod gather;
-mod members;
 mod old_data;
 mod plan;
-mod rank;
 mod report;
 mod restore;
 mod set_aside;
 mod settings;
-mod source;
+mod snapshot;
 mod summarize;
 #[cfg(test)]
 mod tests;

@@ -6,16 +6,17 @@ use std::io::{self, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use ::backup::{RestorePoint, Time, safe_revision};
+use ::backup::{RestorePoint, Time};
 use clap::{Args, value_parser};
 use engine::snapshot::bbolt::read::check_hash;
+use recovery::plan::{Limits, Plan, PlanOptions, Proposal, foundings, propose};
+use recovery::source::Source;
 
 use super::error::RecoverError;
-use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, Plan, create_directory};
-use super::gather::Findings;
-use super::rank::{self, Limits};
-use super::source::{Kind, Source, recorded_hash};
-use super::{members, report};
+use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, create_directory, flags_of};
+use super::gather::{Gathered, Location};
+use super::report;
+use super::snapshot::recorded_hash;
 use crate::backup_source::{parse_to_time, restore_point};
 use crate::confirm::confirm;
 use crate::new_file::{NewFile, NewFileError, remove_if_interrupted};
@@ -74,13 +75,14 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
         })?;
     }
     let point = restore_point(args.to_revision, args.to_time)?;
-    let findings = Findings::gather(&args.sources, point, &args.identity)?;
-    show(&report::sources(&findings))?;
-    findings.missing_wals.iter().try_for_each(|(name, wal)| show(&report::missing_wal(name, wal)))?;
+    let gathered = Gathered::read(&args.sources, point, &args.identity)?;
+    let findings = &gathered.findings;
+    show(&report::sources(&gathered))?;
+    gathered.missing_wals.iter().try_for_each(|(name, wal)| show(&report::missing_wal(name, wal)))?;
     for (name, earlier) in &findings.set_aside {
         report::set_aside(name, earlier).iter().try_for_each(|list| show(list))?;
     }
-    let foundings = rank::foundings(&findings.sources);
+    let foundings = foundings(&findings.sources);
     if foundings.len() > 1 {
         foundings.iter().try_for_each(|founding| show(&report::founding(founding)))?;
     }
@@ -90,22 +92,19 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
         source: args.source.as_deref(),
         is_earlier_point: point != RestorePoint::Latest,
     };
-    let choice = rank::choose(&foundings, limits)?;
-    let membership =
-        members::select(&findings.summarized, members::recorded(&choice.founding.sources), &args.gone)?;
-    // Clients may have seen the revision of the plan that this one corrects.
-    let replaced_revision = Plan::read(&args.out.join(PLAN_FILE)).map_or(0, |replaced| replaced.revision);
-    let plan = Plan {
-        source: choice.source.name.clone(),
-        sha256: choice.source.contents.sha256.clone(),
-        last_row_revision: choice.source.contents.last_row_revision,
-        known_revision: findings.highest_revision(),
-        revision: safe_revision(findings.highest_revision().max(replaced_revision)),
-        token: format!("restore-{:016x}", u64::from_le_bytes(server::lifecycle::random())),
-        members: membership.members.clone(),
-        losses: report::losses(&findings, &foundings, &choice, &membership),
+    let options = PlanOptions {
+        limits,
+        gone: &args.gone,
+        replaced_revision: Plan::read(&args.out.join(PLAN_FILE)).map_or(0, |replaced| replaced.revision),
+        nonce: u64::from_le_bytes(server::lifecycle::random()),
     };
-    show(&report::recommendation(&choice, limits))?;
+    let Proposal { plan, choice, membership, .. } = propose(findings, &options)?;
+    let location = gathered.location(choice.source);
+    let received = match location {
+        Location::Backup { time, .. } => Some(*time),
+        Location::Member(_) | Location::Snapshot(_) => None,
+    };
+    show(&report::recommendation(&choice, limits, received))?;
     if plan.losses.is_empty() {
         show("This loses nothing that a member or another source has.")?;
     } else {
@@ -116,9 +115,9 @@ pub(super) fn run(args: &PlanArgs) -> Result<String, RecoverError> {
         show(report::UNKNOWN_REVISION)?;
     }
 
-    let first_member = NewMember::from_flags(&plan.flags_of(&plan.members[0]), 0);
+    let first_member = NewMember::from_flags(&flags_of(&plan, &plan.members[0]), 0);
     let cluster_id = first_member.map_err(RecoverError::InvalidMembers)?.cluster_id();
-    let snapshot = open_snapshot(choice.source)?;
+    let snapshot = open_snapshot(choice.source, location)?;
     if !args.yes {
         confirm("Write this plan?")?;
     }
@@ -140,13 +139,13 @@ fn show(paragraph: &str) -> Result<(), RecoverError> {
 }
 
 /// Opens the snapshot of `source`, and checks that it is the one that was ranked.
-fn open_snapshot(source: &Source) -> Result<File, RecoverError> {
-    let (opened, path) = match &source.kind {
-        Kind::Member(path) if !path.exists() => {
+fn open_snapshot(source: &Source, location: &Location) -> Result<File, RecoverError> {
+    let (opened, path) = match location {
+        Location::Member(path) if !path.exists() => {
             return Err(RecoverError::ExportMissing { name: source.name.clone(), path: path.clone() });
         }
-        Kind::Member(path) | Kind::Snapshot(path) => (File::open(path), path.as_path()),
-        Kind::Backup { file, .. } => (file.try_clone(), Path::new(&source.name)),
+        Location::Member(path) | Location::Snapshot(path) => (File::open(path), path.as_path()),
+        Location::Backup { file, .. } => (file.try_clone(), Path::new(&source.name)),
     };
     let file = opened.map_err(RecoverError::io("read", path))?;
     if recorded_hash(&file).is_ok_and(|hash| hash == source.contents.sha256) {

@@ -1,12 +1,12 @@
-//! Describes the sources, the choice and its losses, so that the operator can confirm the plan.
+//! Describes the sources and the choice, so that the operator can confirm the plan.
 
 use ::backup::Time;
+use recovery::plan::{
+    Choice, EarlierData, Founding, Limits, Membership, Rule, Unreadable, founding_name, newest,
+};
+use recovery::source::{Contents, Source};
 
-use super::files::EarlierData;
-use super::gather::Findings;
-use super::members::Membership;
-use super::rank::{self, Choice, Founding, Limits, Rule, founding_name};
-use super::source::{Contents, Kind, Source, Unreadable};
+use super::gather::Gathered;
 use crate::output::{counted, printable, table};
 
 /// The advice for a chosen source that has lost keys, which damage to other sources is unlikely to have hit too.
@@ -20,8 +20,9 @@ pub(super) const UNKNOWN_REVISION: &str = "No member shows which revision its cl
                                            restart all its clients.";
 
 /// Returns a table of all sources.
-pub(super) fn sources(findings: &Findings) -> String {
-    let lacks_wal = |name: &str| findings.missing_wals.iter().any(|(member, _)| member == name);
+pub(super) fn sources(gathered: &Gathered) -> String {
+    let Gathered { findings, missing_wals, .. } = gathered;
+    let lacks_wal = |name: &str| missing_wals.iter().any(|(member, _)| member == name);
     let state_of = |name: &str, state| if lacks_wal(name) { "WAL missing" } else { state };
     let mut rows = Vec::new();
     for Source { name, contents, .. } in &findings.sources {
@@ -72,12 +73,12 @@ pub(super) fn set_aside(name: &str, earlier: &[EarlierData]) -> Option<String> {
 
 /// Returns the evidence by which the operator recognizes `founding`.
 pub(super) fn founding(founding: &Founding<'_>) -> String {
-    let own = own_sources(founding);
+    let own = founding.own_sources();
     let first_seen = own.iter().filter_map(|source| source.contents.first_seen_ms).min();
     let began =
         first_seen.map_or("at an unknown time".into(), |time| format!("no later than {}", Time(time)));
     let names: Vec<&str> = own.iter().map(|source| source.name.as_str()).collect();
-    let contents = &rank::newest(own.clone()).0.contents;
+    let contents = &newest(own.clone()).0.contents;
     let mut lines = vec![
         format!("Began:    {began}"),
         format!("Sources:  {}", names.join(", ")),
@@ -90,15 +91,10 @@ pub(super) fn founding(founding: &Founding<'_>) -> String {
     paragraph(&format!("Founding {}:", founding.name()), &lines)
 }
 
-/// Returns the sources of `founding` without those that may belong to any cluster, unless it has only those.
-fn own_sources<'a>(founding: &Founding<'a>) -> Vec<&'a Source> {
-    let is_own = |source: &&Source| source.contents.cluster_id.is_some() == founding.cluster.is_some();
-    founding.sources.iter().copied().filter(is_own).collect()
-}
-
-/// Returns the chosen source, and the reasons for it.
-pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>) -> String {
-    let Source { name, kind, contents } = choice.source;
+/// Returns the chosen source, and the reasons for it. If the source is a backup, `received` is when it has received its
+/// last revision.
+pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>, received: Option<Time>) -> String {
+    let Source { name, contents, .. } = choice.source;
     let mut lines = Vec::new();
     if limits.source.is_some() {
         lines.push("You have chosen it with --source.".to_owned());
@@ -108,7 +104,7 @@ pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>) -> String 
         lines.push("It is the only source of its founding.".to_owned());
     }
     lines.extend(choice.rejected.iter().map(|(source, rule)| format!("{} {}.", source.name, reason(*rule))));
-    if let Kind::Backup { time, .. } = kind {
+    if let Some(time) = received {
         lines.push(format!("The backup received this revision at {time}."));
     }
     if contents.founding_id.is_none() {
@@ -124,7 +120,7 @@ pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>) -> String 
         .filter(|source| source.contents.is_intact())
         .collect();
     if !contents.is_intact() && !intact.is_empty() {
-        let other = rank::newest(intact).0;
+        let other = newest(intact).0;
         lines.push(format!(
             "{name} may lack data. To restore the intact revision {} instead, add --source {}.",
             other.contents.revision, other.name
@@ -151,71 +147,6 @@ fn reason(rule: Rule) -> &'static str {
         Rule::NotAMember => "has the same revision, but a member has the exact leases and users",
         Rule::Equal => "is just as new",
     }
-}
-
-/// Returns a sentence for everything that a restore of `choice` loses or may lose.
-pub(super) fn losses(
-    findings: &Findings,
-    foundings: &[Founding<'_>],
-    choice: &Choice<'_>,
-    membership: &Membership,
-) -> Vec<String> {
-    let chosen = choice.source;
-    let mut losses = chosen.contents.losses.clone();
-    for other in
-        choice.founding.sources.iter().filter(|other| other.contents.revision > chosen.contents.revision)
-    {
-        losses
-            .push(format!("The later writes of {}, up to revision {}.", other.name, other.contents.revision));
-    }
-    for (other, _) in choice.rejected.iter().filter(|(_, rule)| *rule == Rule::LostKeys) {
-        if other.contents.last_entry > chosen.contents.last_entry {
-            losses.push(format!("Any changes of leases or users that only {} has logged.", other.name));
-        }
-    }
-    for other in foundings.iter().filter(|other| !other.contains(chosen)) {
-        let Contents { keys, revision, .. } = rank::newest(own_sources(other)).0.contents;
-        let keys = counted(keys, "key");
-        losses.push(format!(
-            "The writes of founding {}, which has {keys} at revision {revision}.",
-            other.name()
-        ));
-    }
-    if findings.sources.iter().all(|source| source.contents.revision < findings.backup_revision) {
-        losses
-            .push(format!("Later writes, of which a backup has seen revision {}.", findings.backup_revision));
-    }
-    let founding = chosen.contents.founding_id.map(|_| founding_name(chosen.contents.cluster()));
-    let is_included = |data: &&EarlierData| {
-        founding.is_some() && data.founding == founding && data.revision <= chosen.contents.revision
-    };
-    for (name, earlier) in &findings.set_aside {
-        for data in earlier.iter().filter(|data| !(chosen.contents.is_intact() && is_included(data))) {
-            losses.push(format!("Any writes that only {} on the host of {name} has.", data.path));
-        }
-    }
-
-    let mut unknown = |name: &str, fact: &str| losses.push(format!("Unknown: {name} {fact}."));
-    for name in &membership.without_summary {
-        unknown(name, "has no summary, and may have later writes");
-    }
-    for Unreadable { name, reason } in &findings.unreadable {
-        unknown(name, &format!("may have had later writes, but {}", reason.trim_end_matches('.')));
-    }
-    for other in findings.sources.iter().filter(|other| other.name != chosen.name) {
-        if !choice.founding.contains(other) {
-            // Data of this founding that a restore has set aside has been accounted for above.
-            let mut earlier =
-                findings.set_aside.iter().filter(|(name, _)| *name == other.name).flat_map(|(_, all)| all);
-            let has_set_it_aside = founding.is_some() && earlier.any(|data| data.founding == founding);
-            if other.is_member() && !has_set_it_aside {
-                unknown(&other.name, "no longer has this founding's data, and may have had later writes");
-            }
-        } else if other.contents.may_have_other_writes {
-            unknown(&other.name, "may have had other writes, because its log is incomplete or has diverged");
-        }
-    }
-    losses
 }
 
 /// Returns the members and the starting revision of the new cluster.

@@ -8,15 +8,17 @@ use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use engine::snapshot::bbolt::read;
+use recovery::plan::{Plan, member_names};
+use recovery::source::{MemberExportError, last_write};
 use server::config::Config;
 use server::datadir::member_dir;
 
 use super::error::RecoverError;
-use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, Plan};
+use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, flags_of};
 use super::old_data::{self, OldData};
 use super::settings::{SettingsArgs, local_member};
-use super::source::{last_write, recorded_hash};
-use super::{earlier, members, report, set_aside};
+use super::snapshot::{recorded_hash, with_database};
+use super::{earlier, report, set_aside};
 use crate::output::note;
 use crate::owner::become_owner_of;
 use crate::utl::export::{self, ExportToolError};
@@ -104,16 +106,15 @@ fn new_member(plan: &Plan, plan_path: &Path, config: &Config) -> Result<NewMembe
     if !plan.members.iter().any(|member| member.name == config.name) {
         return Err(RecoverError::NotInPlan {
             name: config.name.clone(),
-            members: members::names(&plan.members),
+            members: member_names(&plan.members),
         });
     }
-    let bump = plan.revision.checked_sub(plan.last_row_revision).filter(|bump| *bump > 0);
-    let bump = bump.ok_or_else(|| RecoverError::Malformed {
+    let bump = plan.bump().ok_or_else(|| RecoverError::Malformed {
         path: plan_path.to_owned(),
         format: Plan::FORMAT,
         reason: "its revision is not above that of its snapshot".into(),
     })?;
-    let mut flags = plan.flags_of(&local_member(config));
+    let mut flags = flags_of(plan, &local_member(config));
     flags.push(format!("--data-dir={}", config.data_dir.display()));
     flags.extend(config.wal_dir.iter().map(|dir| format!("--wal-dir={}", dir.display())));
     Ok(NewMember::from_flags(&flags, bump)?)
@@ -124,7 +125,7 @@ fn new_member(plan: &Plan, plan_path: &Path, config: &Config) -> Result<NewMembe
 fn check_writes(old: &mut StoppedMember, data_dir: &Path, plan: &Plan) -> Result<Option<i64>, RecoverError> {
     let unknown = |error| RecoverError::UnknownRevision(data_dir.to_owned(), error);
     let revision = match export::preview(old, None) {
-        Err(ExportToolError::NothingLeft(_)) => return Ok(None),
+        Err(ExportToolError::Member(MemberExportError::NothingLeft(_))) => return Ok(None),
         result => result.map_err(unknown)?.revision.0,
     };
     if revision > plan.known_revision {
@@ -132,7 +133,8 @@ fn check_writes(old: &mut StoppedMember, data_dir: &Path, plan: &Plan) -> Result
         let member = old.dir.path().to_owned();
         let mut file = tempfile::tempfile_in(&member).map_err(RecoverError::io("write to", &member))?;
         export::preview(old, Some(&mut file)).map_err(unknown)?;
-        let written = last_write(&file, revision).map_err(|error| RecoverError::Snapshot(member, error))?;
+        let written = with_database(&file, |database| last_write(database, revision))
+            .map_err(|error| RecoverError::Snapshot(member, error))?;
         if written > plan.known_revision {
             let known = plan.known_revision;
             return Err(RecoverError::UnseenWrites { data_dir: data_dir.to_owned(), written, known });

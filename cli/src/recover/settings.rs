@@ -8,10 +8,10 @@ use std::process::Command;
 use std::{fs, io};
 
 use clap::Args;
+use recovery::source::Member;
 use server::bootstrap::default_address;
 use server::config::{Config, HostInfo};
 
-use super::source::Member;
 use crate::utl::restore::{RestoreError, load_config};
 
 /// The packaged systemd unit. It sets the name and the data directory, unless its environment file does.

@@ -4,22 +4,17 @@
 //! the operator runs the same commands on every host, whichever member is the newest.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
-use engine::offline::peers::read_peer_urls;
-use engine::request::AlarmKind;
-use engine::snapshot::bbolt::read::{self, Database};
-use engine::snapshot::bbolt::restore::read_alarms;
-use engine::types::MemberId;
+use recovery::source::{MemberExportError, WAL_DAMAGED};
 use storage::disk::{Disk, FileName};
 
 use super::error::RecoverError;
 use super::files::{Data, JsonFile, Summary, create_directory};
-use super::old_data::{self, OldData, OldMember};
+use super::old_data::{self, OldData};
 use super::settings::{SettingsArgs, local_member};
-use super::source::{Contents, Member, modified_ms, read_error};
+use super::snapshot::{self, modified_ms};
 use super::{earlier, report, set_aside};
 use crate::new_file::{NewFile, NewFileError};
 use crate::output::note;
@@ -60,7 +55,7 @@ pub(super) fn run(args: &SummarizeArgs) -> Result<String, RecoverError> {
     create_directory(&out)?;
     let kept = earlier::keep_export(&export)?;
     let mut data = match old {
-        OldData::Readable(mut old) => export_data(&mut old, &export, args.overwrite)?,
+        OldData::Readable(mut old) => export_data(&mut old.member, &export, args.overwrite)?,
         OldData::Lost(reason) => Data::Lost(reason),
     };
     if let Some(kept) = kept {
@@ -100,7 +95,7 @@ fn blame_missing_wal(data: &mut Data) {
     match data {
         Data::Lost(reason) => *reason = "its WAL is missing".into(),
         Data::Exported(contents) => {
-            contents.losses.retain(|loss| loss != export::WAL_DAMAGED);
+            contents.losses.retain(|loss| loss != WAL_DAMAGED);
             contents.losses.insert(0, "Without the WAL, any writes after this revision are MISSING.".into());
         }
     }
@@ -111,44 +106,25 @@ pub(super) fn export_path(summary: &Path) -> PathBuf {
     summary.with_extension("db")
 }
 
-/// Exports everything that can be read of `old` to `path`, and describes it.
-fn export_data(old: &mut OldMember, path: &Path, overwrite: bool) -> Result<Data, RecoverError> {
-    let (exported, summary) = match export::save(&mut old.member, path, true, overwrite) {
-        Err(ExportToolError::NothingLeft(reason)) => return Ok(Data::Lost(reason)),
+/// Exports everything that can be read of `member` to `path`, and describes it.
+fn export_data(member: &mut StoppedMember, path: &Path, overwrite: bool) -> Result<Data, RecoverError> {
+    let export = match export::save(member, path, true, overwrite) {
+        Err(ExportToolError::Member(MemberExportError::NothingLeft(reason))) => {
+            return Ok(Data::Lost(reason));
+        }
         result => result?,
     };
-    for warning in &exported.warnings {
+    for warning in &export.exported.warnings {
         note(format_args!("warning: {warning}"));
     }
     let file = File::open(path).map_err(RecoverError::io("read", path))?;
-    let mut contents =
-        Contents::read(&file, &summary).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))?;
-    let id = old.member.dir.identity().member_id;
-    if is_named_as_corrupt(&file, id).map_err(|error| RecoverError::Snapshot(path.to_owned(), error))? {
-        contents.losses.push("A CORRUPT alarm says that the data of this member may be wrong.".into());
-    }
-    if let Some(loss) = &exported.salvaged {
-        contents.damaged_keys =
-            (loss.lost_keys.len() + loss.unconfirmed_keys.len()) as u64 + loss.unnamed_keys;
-    }
-    let list = path.with_added_extension("lost");
-    if let Some(name) = list.file_name().filter(|_| list.exists()) {
-        contents.losses.push(format!("The file {} beside the summary has the details.", name.display()));
-    }
-    let has_diverged = old.member.disk.path(FileName::Diverged).exists();
-    contents.may_have_other_writes = exported.accepted_loss.is_some() || has_diverged;
-    contents.first_seen_ms = founding_time_ms(&mut old.member);
-    add_members_outside_the_checkpoint(&mut old.member, &mut contents.members);
+    let list_name = earlier::name_of(&path.with_added_extension("lost"));
+    let described = snapshot::describe(&file, |database, on_version| {
+        export.describe(&member.config, &mut member.disk, database, &list_name, on_version)
+    });
+    let mut contents = described.map_err(|error| RecoverError::Snapshot(path.to_owned(), error))?;
+    contents.first_seen_ms = founding_time_ms(member);
     Ok(Data::Exported(contents))
-}
-
-/// Returns whether the export in `file` has a CORRUPT alarm for `member`, or for member 0, which means that no majority
-/// has agreed on the data.
-fn is_named_as_corrupt(file: &File, member: MemberId) -> Result<bool, read::Error> {
-    let len = file.metadata().map_err(read_error)?.len();
-    let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
-    let alarms = read_alarms(&Database::open(&read_at, len, true)?, &mut Vec::new())?;
-    Ok([member, MemberId(0)].iter().any(|&id| alarms.contains(&(id, AlarmKind::Corrupt))))
 }
 
 /// Returns when the member learnt of its founding, which is when it created the file that records it.
@@ -156,21 +132,4 @@ fn founding_time_ms(member: &mut StoppedMember) -> Option<i64> {
     let files = member.disk.list().ok()?;
     let (marker, _) = files.into_iter().find(|(file, _)| matches!(file, FileName::Founding { .. }))?;
     modified_ms(&member.disk.path(marker))
-}
-
-/// Completes `members`, which are those of the export. An export takes them from the checkpoint, so it has none before
-/// the first checkpoint, and lacks those that were added after the last one.
-fn add_members_outside_the_checkpoint(member: &mut StoppedMember, members: &mut Vec<Member>) {
-    if members.is_empty() {
-        members.extend(member.dir.identity().initial_members.iter().map(|initial| Member {
-            name: initial.name.clone(),
-            peer_urls: initial.peer_urls.clone(),
-            is_learner: initial.is_learner,
-        }));
-    }
-    for url in read_peer_urls(&member.config, &mut member.disk).unwrap_or_default() {
-        if !members.iter().any(|known| known.peer_urls.contains(&url)) {
-            members.push(Member { peer_urls: vec![url], ..Member::default() });
-        }
-    }
 }

@@ -1,478 +1,46 @@
-//! Tests of the decisions of a plan, and of the formats of its files. `tests/guides/disaster-recovery.sh` runs the
+//! Tests of the report of a plan, and of the formats of its files. `tests/guides/disaster-recovery.sh` runs the
 //! commands on real members.
 
 use std::io::Write;
-use std::path::PathBuf;
 
-use ::backup::{Time, safe_revision};
+use recovery::plan::{Findings, Limits, Plan, PlanOptions, propose};
+use recovery::source::{Contents, LastEntry, Member, Source, SourceKind};
 
 use super::error::RecoverError;
-use super::files::{Data, EarlierData, JsonFile, Plan, Summary};
-use super::gather::Findings;
-use super::members::{self, MembersError};
-use super::rank::{self, Limits, RankError, Rule};
+use super::files::{Data, JsonFile, Summary, flags_of};
 use super::report;
-use super::source::{Contents, Kind, LastEntry, Member, Source, Unreadable};
 use crate::new_file::NewFile;
 
-/// Two foundings of cluster 1, and the provisional form of the first.
-const OURS: u64 = 0xa_0000_0001;
-const OTHER: u64 = 0xb_0000_0001;
-const PROVISIONAL: u64 = 0xa_0000_0000;
-
-fn source(name: &str, kind: Kind, revision: i64) -> Source {
-    let contents = Contents {
+fn contents(revision: i64, last_entry: Option<LastEntry>) -> Contents {
+    Contents {
         cluster_id: Some(1),
-        founding_id: Some(OURS),
+        founding_id: Some(0xa_0000_0001),
+        last_entry,
         revision,
         confirmed_revision: revision,
         keys: revision as u64 - 1,
-        members: hosts("m1 m2 m3"),
         ..Contents::default()
-    };
-    Source { name: name.into(), kind, contents }
-}
-
-fn member(name: &str, term: u64, index: u64, revision: i64) -> Source {
-    source(name, Kind::Member(PathBuf::new()), revision).at(term, index)
-}
-
-/// Returns a member whose history has replaced its lost WAL, so that its last entry is unknown.
-fn without_wal(name: &str, revision: i64) -> Source {
-    let mut source = source(name, Kind::Member(PathBuf::new()), revision).damaged(0);
-    source.contents.may_have_other_writes = true;
-    source
-}
-
-fn file(revision: i64) -> Source {
-    source("file", Kind::Snapshot(PathBuf::new()), revision)
-}
-
-fn backup(revision: i64) -> Source {
-    source("backup", Kind::Backup { file: tempfile::tempfile().unwrap(), time: Time(0) }, revision)
-}
-
-impl Source {
-    fn at(mut self, term: u64, index: u64) -> Source {
-        self.contents.last_entry = Some(LastEntry { term, index });
-        self
-    }
-
-    fn of(mut self, cluster_id: Option<u64>, founding_id: Option<u64>) -> Source {
-        self.contents.cluster_id = cluster_id;
-        self.contents.founding_id = founding_id;
-        self
-    }
-
-    fn founded(self, founding_id: u64) -> Source {
-        self.of(Some(1), Some(founding_id))
-    }
-
-    fn confirmed(mut self, revision: i64) -> Source {
-        self.contents.confirmed_revision = revision;
-        self
-    }
-
-    fn damaged(mut self, lost_keys: u64) -> Source {
-        self.contents.losses.push(format!("{lost_keys} keys are lost."));
-        self.contents.keys -= lost_keys;
-        self.doubting(lost_keys)
-    }
-
-    /// Makes the lost keys unknown to the salvage.
-    fn unlisted(mut self) -> Source {
-        self.contents.damaged_keys = 0;
-        self
-    }
-
-    fn doubting(mut self, keys: u64) -> Source {
-        self.contents.damaged_keys += keys;
-        self
     }
 }
 
-/// Returns the members with the given names. A name that ends in `?` is that of a learner.
-fn hosts(names: &str) -> Vec<Member> {
-    let host = |word: &str| {
-        let name = word.trim_end_matches('?');
-        Member { name: name.into(), peer_urls: vec![format!("http://{name}:2380")], is_learner: name != word }
-    };
-    names.split_whitespace().map(host).collect()
-}
-
-fn choose(sources: &[Source], limits: Limits<'_>) -> Result<String, RankError> {
-    rank::choose(&rank::foundings(sources), limits).map(|choice| choice.source.name.clone())
-}
-
-#[test]
-fn newest_source_of_a_founding_wins_in_any_order() {
-    use Rule::*;
-    // Each case has the winner first, and gives the rules by which the others lose.
-    let cases: Vec<(&str, Vec<Source>, &[Rule])> = vec![
-        ("single member", vec![member("m1", 2, 9, 5).damaged(1)], &[]),
-        (
-            "the term comes before the index",
-            vec![member("m1", 3, 20, 15), member("m2", 2, 60, 51)],
-            &[OlderLog],
-        ),
-        ("the index comes next", vec![member("m1", 3, 21, 15), member("m2", 3, 20, 15)], &[OlderLog]),
-        (
-            "even a damaged member wins",
-            vec![member("m1", 2, 30, 25).damaged(3), member("m2", 2, 20, 15)],
-            &[OlderLog],
-        ),
-        (
-            "an intact copy wins",
-            vec![member("m1", 2, 30, 25), member("m2", 2, 30, 26).damaged(0)],
-            &[DamagedCopy],
-        ),
-        (
-            "lagging survivor and current backup",
-            vec![backup(765), member("m1", 4, 301, 292)],
-            &[LowerRevision],
-        ),
-        ("current survivor and old backup", vec![member("m1", 4, 301, 292), backup(200)], &[LowerRevision]),
-        (
-            "a newer snapshot file",
-            vec![file(40).at(2, 45), backup(30), member("m1", 2, 25, 20)],
-            &[LowerRevision; 2],
-        ),
-        (
-            "a snapshot of etcd counts",
-            vec![file(40).of(None, None), member("m1", 2, 25, 20)],
-            &[LowerRevision],
-        ),
-        (
-            "a backup of etcd counts",
-            vec![backup(40).of(Some(1), None), member("m1", 2, 25, 20)],
-            &[LowerRevision],
-        ),
-        (
-            "a member that has not seen the first leader counts",
-            vec![member("m1", 2, 9, 25), member("m2", 1, 3, 20).founded(PROVISIONAL)],
-            &[OlderLog],
-        ),
-        (
-            "a log of an unknown founding is compared by revision",
-            vec![member("m1", 2, 9, 25), member("m2", 7, 90, 20).of(Some(1), None)],
-            &[LowerRevision],
-        ),
-        (
-            "a lower term cannot win by its revision",
-            vec![backup(30), member("m1", 3, 25, 20), member("m2", 2, 60, 51)],
-            &[LowerRevision, OlderLog],
-        ),
-        (
-            "equal revisions: the later entry",
-            vec![file(20).at(2, 26), member("m1", 2, 25, 20)],
-            &[EarlierEntry],
-        ),
-        ("equal revisions: the intact member", vec![member("m1", 2, 25, 20), backup(20)], &[NotAMember]),
-        ("equal revisions: no damage", vec![backup(20), member("m1", 2, 25, 20).damaged(0)], &[Damaged]),
-        (
-            "cut off: a source in between",
-            vec![backup(30), member("m1", 2, 60, 51).confirmed(11)],
-            &[Unconfirmed],
-        ),
-        (
-            "cut off: a snapshot of a later term",
-            vec![file(30).at(3, 40), member("m1", 2, 60, 51).confirmed(11)],
-            &[Unconfirmed],
-        ),
-        (
-            "cut off: no source beyond it",
-            vec![member("m1", 2, 60, 51).confirmed(11), backup(11)],
-            &[LowerRevision],
-        ),
-        (
-            "not cut off: the snapshot is from the same log",
-            vec![member("m1", 2, 60, 51).confirmed(11), file(30).at(2, 39)],
-            &[LowerRevision],
-        ),
-        (
-            "not cut off: another member confirms the writes",
-            vec![member("m1", 2, 60, 51).confirmed(11), member("m2", 2, 55, 46), backup(30)],
-            &[OlderLog, LowerRevision],
-        ),
-        (
-            "two members without WAL, and a current third",
-            vec![member("m3", 2, 45, 40), without_wal("m1", 40), member("m2", 2, 15, 10).damaged(0)],
-            &[Damaged, OlderLog],
-        ),
-        (
-            "two members without WAL, and a lagging third",
-            vec![without_wal("m1", 40), without_wal("m2", 35), member("m3", 2, 15, 10)],
-            &[LowerRevision; 2],
-        ),
-        (
-            "each member has a different damaged block",
-            vec![
-                member("m1", 2, 45, 40).damaged(1),
-                member("m2", 2, 45, 40).damaged(7),
-                member("m3", 2, 45, 40).damaged(1).doubting(5),
-            ],
-            &[LostKeys; 2],
-        ),
-        (
-            "an election does not make up for lost keys",
-            vec![member("m1", 2, 45, 40), member("m2", 3, 46, 40).damaged(1)],
-            &[LostKeys],
-        ),
-        (
-            "equal revisions: more keys",
-            vec![member("m1", 2, 45, 40).damaged(1), without_wal("m2", 40).damaged(2).unlisted()],
-            &[MoreDamaged],
-        ),
-        (
-            "five voters",
-            vec![
-                member("m4", 5, 70, 60),
-                member("m1", 4, 90, 80).confirmed(50),
-                member("m2", 4, 90, 80).confirmed(50),
-                member("m3", 5, 69, 59),
-                member("m5", 2, 9, 5),
-            ],
-            &[OlderLog; 4],
-        ),
-    ];
-    for (case, sources, rules) in cases {
-        assert_eq!(choose(&sources, Limits::default()), Ok(sources[0].name.clone()), "{case}");
-        let mut order: Vec<&Source> = sources.iter().rev().collect();
-        for _ in 0..sources.len() {
-            order.rotate_left(1);
-            let (winner, rejected) = rank::newest(order.clone());
-            assert_eq!(winner.name, sources[0].name, "{case}");
-            let rule_of =
-                |source: &Source| rejected.iter().find(|(loser, _)| loser.name == source.name).unwrap().1;
-            assert_eq!(sources[1..].iter().map(rule_of).collect::<Vec<_>>(), rules, "{case}");
-        }
-    }
-}
-
-#[test]
-fn first_of_equal_sources_is_taken() {
-    let sources = [member("m2", 2, 9, 5), member("m1", 2, 9, 5)];
-    let (winner, rejected) = rank::newest(sources.iter().collect());
-    assert_eq!((winner.name.as_str(), rejected[0].1), ("m2", Rule::Equal));
-}
-
-#[test]
-fn operator_chooses_among_foundings() {
-    // Two wiped members have founded an empty cluster, whose term is higher.
-    let sources = [
-        member("m1", 2, 45, 40),
-        member("m2", 9, 99, 1).founded(OTHER),
-        member("m3", 9, 99, 1).founded(OTHER),
-    ];
-    let names = vec!["a00000001".to_owned(), "b00000001".to_owned()];
-    let with = |founding| choose(&sources, Limits { founding, ..Limits::default() });
-    assert_eq!(with(None), Err(RankError::SeveralFoundings(names.clone())));
-    assert_eq!(with(Some("a00000001")).unwrap(), "m1");
-    assert_eq!(with(Some("b00000001")).unwrap(), "m2");
-    assert_eq!(with(Some("c")), Err(RankError::NoSuchFounding("c".into(), names)));
-}
-
-#[test]
-fn sources_are_divided_by_what_they_record() {
-    let cases = [
-        (
-            "two restores of one snapshot",
-            vec![file(9), file(9).founded(OURS + 1), file(9).founded(PROVISIONAL)],
-            vec![2, 2],
-        ),
-        ("a snapshot of etcd", vec![file(9).of(None, None), file(9), file(9).founded(OTHER)], vec![2, 2]),
-        ("only snapshots of etcd", vec![file(9).of(None, None), file(8).of(None, None)], vec![2]),
-        ("another cluster", vec![file(9), backup(9).of(Some(2), None)], vec![1, 1]),
-        ("an emptied member", vec![file(9), member("m1", 1, 3, 1).of(Some(2), None)], vec![1]),
-    ];
-    for (case, sources, sizes) in cases {
-        let foundings = rank::foundings(&sources);
-        assert_eq!(
-            foundings.iter().map(|founding| founding.sources.len()).collect::<Vec<_>>(),
-            sizes,
-            "{case}"
-        );
-    }
-    assert_eq!(choose(&[], Limits::default()), Err(RankError::NoData));
-}
-
-#[test]
-fn named_source_wins_against_a_newer_one() {
-    let sources = [member("m1", 2, 45, 40), file(9).of(None, None), member("m2", 2, 9, 5).founded(OTHER)];
-    let with = |name| choose(&sources, Limits { source: Some(name), ..Limits::default() });
-    assert_eq!(with("file").unwrap(), "file");
-    assert_eq!(with("m2").unwrap(), "m2");
-    assert_eq!(with("m9"), Err(RankError::NoSuchSource("m9".into())));
-}
-
-#[test]
-fn second_restore_to_an_earlier_point_starts_above_the_first() {
-    let first_restore = safe_revision(50);
-    let limits = Limits { is_earlier_point: true, ..Limits::default() };
-    let restored = || member("m1", 2, 60, first_restore + 50).founded(OTHER);
-    assert_eq!(choose(&[restored()], limits), Err(RankError::NoBackup));
-    // Either a member or the backup has seen the first restored cluster.
-    for (sources, backup_revision) in
-        [(vec![restored(), backup(20)], 50), (vec![backup(20)], first_restore + 50)]
-    {
-        assert_eq!(choose(&sources, limits).unwrap(), "backup");
-        let findings = Findings { sources, backup_revision, ..Findings::default() };
-        assert_eq!(findings.highest_revision(), first_restore + 50);
-    }
-}
-
-#[test]
-fn new_cluster_has_the_old_voters_that_are_not_gone() {
-    let cases = [
-        // The summaries, the recorded members, --gone, the new members, and the old ones without a summary.
-        ("m1", "m1", "", "m1", ""),
-        ("m3 m1", "m1 m2 m3", "", "m1, m2, m3", "m2"),
-        ("m3 m1", "m1 m2 m3", "m2", "m1, m3", "m2"),
-        ("m1 m2 m3", "m1 m2 m3", "m2", "m1, m3", ""),
-        ("m1 m2", "m1 m2 m3 m4 m5", "m4 m5", "m1, m2, m3", "m3 m4 m5"),
-        ("", "m1 m2 m3", "", "m1, m2, m3", "m1 m2 m3"),
-        ("m1 m4", "m1", "", "m1, m4", ""),
-        ("m1", "m1 m2?", "", "m1", "m2"),
-        ("m1", "m1 m2?", "m2", "m1", "m2"),
-        ("m2", "m1 m2?", "m1", "m2", "m1"),
-    ];
-    for (summarized, recorded, gone, expected, without_summary) in cases {
-        let gone: Vec<String> = gone.split_whitespace().map(String::from).collect();
-        let membership = members::select(&hosts(summarized), &hosts(recorded), &gone).unwrap();
-        assert_eq!(members::names(&membership.members), expected, "{summarized} of {recorded}");
-        assert_eq!(membership.without_summary.join(" "), without_summary, "{summarized} of {recorded}");
-        assert!(membership.members.iter().all(|member| !member.is_learner));
-    }
-}
-
-#[test]
-fn changes_of_a_member_are_pointed_out() {
-    let mut recorded = hosts("m1 m2? m3 m4");
-    recorded[0].peer_urls = vec!["http://old:2380".into()];
-    recorded[2].name.clear();
-    recorded[3].name.clear();
-    let membership = members::select(&hosts("m1 m2 m3"), &recorded, &[]).unwrap();
-    assert_eq!(membership.members, hosts("m1 m2 m3"));
-    assert_eq!(
-        membership.remarks,
-        [
-            "m1 was at http://old:2380, but its settings have another URL.",
-            "m2 was a learner, and becomes a voter. To leave it out, add --gone m2.",
-            "http://m4:2380 is left out, because it is not known to have been a voter.",
-        ]
-    );
-}
-
-#[test]
-fn impossible_memberships_are_rejected() {
-    let select = |summarized, gone: &str| members::select(&hosts(summarized), &hosts("m1"), &[gone.into()]);
-    assert_eq!(select("m1 m1", "m1"), Err(MembersError::DuplicateName("m1".into())));
-    assert_eq!(select("m1", "m9"), Err(MembersError::UnknownName("m9".into(), "m1".into())));
-    assert_eq!(select("m1", "m1"), Err(MembersError::NoMembers));
-}
-
-#[test]
-fn every_loss_is_named() {
-    let cases: Vec<(Vec<Source>, &str, &[&str])> = vec![
-        // The sources, the members whose summary has no data, and the losses.
-        (vec![member("m1", 2, 9, 5), member("m2", 2, 9, 5), member("m3", 2, 8, 4)], "", &[]),
-        (
-            vec![backup(30), member("m1", 2, 9, 5)],
-            "m2",
-            &[
-                "Unknown: m3 has no summary, and may have later writes.",
-                "Unknown: m2 may have had later writes, but its disk is empty.",
-            ],
-        ),
-        (
-            vec![
-                member("m1", 3, 30, 25).damaged(2),
-                member("m2", 2, 60, 51).confirmed(20),
-                without_wal("m3", 9),
-            ],
-            "",
-            &[
-                "2 keys are lost.",
-                "The later writes of m2, up to revision 51.",
-                "Unknown: m3 may have had other writes, because its log is incomplete or has diverged.",
-            ],
-        ),
-        (
-            vec![member("m1", 2, 9, 5), member("m2", 3, 10, 5).damaged(1), member("m3", 2, 9, 5).damaged(1)],
-            "",
-            &["Any changes of leases or users that only m2 has logged."],
-        ),
-        (
-            vec![member("m1", 2, 9, 5), member("m2", 2, 9, 5), member("m3", 2, 9, 3).founded(OTHER)],
-            "",
-            &[
-                "The writes of founding b00000001, which has 2 keys at revision 3.",
-                "Unknown: m3 no longer has this founding's data, and may have had later writes.",
-            ],
-        ),
-    ];
-    for (sources, empty, expected) in cases {
-        let mut summarized = hosts(empty);
-        let unreadable =
-            |member: &Member| Unreadable { name: member.name.clone(), reason: "its disk is empty".into() };
-        let unreadable = summarized.iter().map(unreadable).collect();
-        summarized.extend(
-            sources.iter().filter(|source| source.is_member()).flat_map(|source| hosts(&source.name)),
-        );
-        let findings = Findings { summarized, sources, unreadable, ..Findings::default() };
-        let foundings = rank::foundings(&findings.sources);
-        let choice =
-            rank::choose(&foundings, Limits { founding: Some("a00000001"), ..Limits::default() }).unwrap();
-        let membership =
-            members::select(&findings.summarized, members::recorded(&choice.founding.sources), &[]);
-        assert_eq!(report::losses(&findings, &foundings, &choice, &membership.unwrap()), expected);
-    }
-}
-
-#[test]
-fn data_set_aside_is_a_loss_unless_the_chosen_source_includes_it() {
-    for (chosen, founding, revision, is_lost) in [
-        (file(9), Some("a00000001"), 9, false),
-        (file(9), Some("a00000001"), 10, true),
-        (file(9), Some("b00000001"), 2, true),
-        (file(9), None, 0, true),
-        (file(9).damaged(1), Some("a00000001"), 2, true),
-        (file(9).of(None, None), Some("unknown"), 2, true),
-    ] {
-        let founding = founding.map(String::from);
-        let data = EarlierData { path: "old".into(), founding, revision, description: String::new() };
-        let set_aside = vec![("m1".into(), vec![data])];
-        let findings = Findings { sources: vec![chosen], set_aside, ..Findings::default() };
-        let foundings = rank::foundings(&findings.sources);
-        let choice = rank::choose(&foundings, Limits::default()).unwrap();
-        let losses =
-            report::losses(&findings, &foundings, &choice, &members::select(&hosts("m1"), &[], &[]).unwrap());
-        let loss = "Any writes that only old on the host of m1 has.".to_owned();
-        assert_eq!(losses.contains(&loss), is_lost, "{findings:?}");
-    }
-}
-
-#[test]
-fn later_log_alone_does_not_make_a_damaged_member_win() {
-    let killed_leader = || member("m1", 2, 30, 26).confirmed(25);
-    let without_store = member("m2", 3, 31, 2).damaged(0);
-    assert_eq!(choose(&[without_store, killed_leader(), file(4)], Limits::default()), Ok("m1".into()));
-
-    // A member that was cut off may have other writes at the same revision, so the intact one does not win either.
-    for (confirmed, lost_keys) in [(25, 0), (25, 25), (11, 1)] {
-        let sources = [killed_leader().confirmed(confirmed), member("m2", 3, 31, 26).damaged(lost_keys)];
-        let undecided = RankError::Undecided { damaged: "m2".into(), intact: "m1".into() };
-        assert_eq!(choose(&sources, Limits::default()), Err(undecided));
-        assert_eq!(choose(&sources, Limits { source: Some("m2"), ..Limits::default() }), Ok("m2".into()));
-    }
+fn host(name: &str) -> Member {
+    Member { name: name.into(), peer_urls: vec![format!("http://{name}:2380")], is_learner: false }
 }
 
 #[test]
 fn damaged_winner_is_shown_with_the_newest_intact_source() {
-    let sources = [member("m1", 2, 30, 25).damaged(3), member("m2", 2, 20, 15), backup(20)];
-    let foundings = rank::foundings(&sources);
-    let text =
-        report::recommendation(&rank::choose(&foundings, Limits::default()).unwrap(), Limits::default());
+    let source = |name: &str, kind, contents| Source { name: name.into(), kind, contents };
+    let mut damaged = contents(25, Some(LastEntry { term: 2, index: 30 }));
+    damaged.losses.push("3 keys are lost.".into());
+    damaged.damaged_keys = 3;
+    let sources = vec![
+        source("m1", SourceKind::Member, damaged),
+        source("m2", SourceKind::Member, contents(15, Some(LastEntry { term: 2, index: 20 }))),
+        source("backup", SourceKind::Backup, contents(20, None)),
+    ];
+    let findings = Findings { summarized: vec![host("m1"), host("m2")], sources, ..Findings::default() };
+    let choice = propose(&findings, &PlanOptions::default()).unwrap().choice;
+    let text = report::recommendation(&choice, Limits::default(), None);
     assert!(text.contains("To restore the intact revision 20 instead, add --source backup.\n"), "{text}");
     assert!(text.ends_with("kontiki undo --exact-key KEY --from OTHER.db --allow-other-cluster"), "{text}");
 }
@@ -507,13 +75,13 @@ fn files_of_version_1_are_read_and_written() {
     let summary: Summary = parse(SUMMARY_OF_VERSION_1).unwrap();
     let contents = Contents {
         largest_prefixes: vec![("/app/".into(), 4)],
-        members: hosts("m2?"),
-        ..member("m1", 2, 9, 5).contents
+        members: vec![Member { is_learner: true, ..host("m2") }],
+        ..contents(5, Some(LastEntry { term: 2, index: 9 }))
     };
     assert_eq!(
         summary,
         Summary {
-            member: hosts("m1").remove(0),
+            member: host("m1"),
             data: Data::Exported(contents),
             missing_wal: None,
             set_aside: Vec::new()
@@ -526,7 +94,7 @@ fn files_of_version_1_are_read_and_written() {
 
     let plan: Plan = parse(PLAN_OF_VERSION_1).unwrap();
     assert_eq!(
-        plan.flags_of(&plan.members[1]).join(" "),
+        flags_of(&plan, &plan.members[1]).join(" "),
         "--name=m2 --initial-advertise-peer-urls=http://c:1 --initial-cluster=m1=http://a:1,m1=http://b:1,m2=http://c:1 \
          --initial-cluster-token=restore-1"
     );

@@ -1,100 +1,42 @@
-//! The summary by which the sources of a restore are compared.
-//!
-//! A data directory, a snapshot file and a backup are all described in the same five lines. `utl verify`,
-//! `utl snapshot export` and `backup restore --snapshot-file` print them, and `kontiki recover` ranks them.
+//! Summarizes the snapshot files that the commands read and write.
 
-use std::fmt;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use ::backup::Rebuilt;
-use engine::snapshot::bbolt::contents::{SourceCluster, read_source};
-use engine::snapshot::bbolt::read::{Database, Error};
-use engine::snapshot::bbolt::restore::RestorePlan;
-use engine::types::Revision;
-use storage::wal::EntryId;
+use engine::snapshot::bbolt::read::Error;
+use recovery::source::SourceSummary;
+use storage::disk::DiskError;
 
-/// The state that a restore from one source yields.
-#[derive(Debug)]
-pub(crate) struct SourceSummary {
-    /// The cluster that has written the data. A snapshot of etcd does not record it.
-    pub cluster: Option<SourceCluster>,
-    /// The last Raft entry that the data includes, if it is known.
-    pub last_entry: Option<EntryId>,
-    pub revision: Revision,
-    /// The highest revision that is known to be committed, if later ones may not be.
-    pub confirmed: Option<Revision>,
-    /// The number of keys that exist at `revision`.
-    pub keys: u64,
-    /// Complete sentences about data that the source has had, and may lack now.
-    pub losses: Vec<String>,
+/// Makes the checks of a restore on the snapshot in `file`, which is open at `path`, and summarizes it. A list of lost
+/// data that an export has left beside it counts as a loss.
+pub(crate) fn of_file(file: &File, path: &Path) -> Result<SourceSummary, Error> {
+    let mut summary = of_snapshot(file)?;
+    let list = path.with_added_extension("lost");
+    if list.exists() {
+        summary.add_listed_loss(list.display());
+    }
+    Ok(summary)
 }
 
-impl SourceSummary {
-    /// Makes the checks of a restore on the snapshot in `file`, which has `len` bytes, and summarizes it.
-    pub(crate) fn of_snapshot(file: &File, len: u64) -> Result<SourceSummary, Error> {
-        let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
-        let mut losses = Vec::new();
-        let database = match Database::open(&read_at, len, false) {
-            Err(Error::MissingHash) => {
-                losses.push(
-                    "The file has no hash, so damage may go unnoticed. A restore needs --skip-hash-check."
-                        .into(),
-                );
-                Database::open(&read_at, len, true)?
-            }
-            opened => opened?,
-        };
-        let (plan, (cluster, last_entry)) =
-            (RestorePlan::new(&database, 0)?, read_source(&database.rows("meta")?));
-        Ok(SourceSummary {
-            cluster,
-            last_entry,
-            revision: plan.revision(),
-            confirmed: None,
-            keys: plan.key_count(),
-            losses,
-        })
+/// Summarizes the snapshot in `file`, which `rebuilt` describes.
+pub(crate) fn of_rebuilt(file: &File, rebuilt: &Rebuilt) -> Result<SourceSummary, Error> {
+    let mut summary = of_snapshot(file)?;
+    summary.cluster = rebuilt.cluster.or(summary.cluster);
+    if rebuilt.may_lack_writes || rebuilt.is_outdated || rebuilt.may_have_older_users {
+        summary.losses.extend(rebuilt.warnings.iter().chain(&rebuilt.member_warnings).cloned());
     }
-
-    /// Summarizes the snapshot in `file`, which has `len` bytes and which `rebuilt` describes.
-    pub(crate) fn of_rebuilt(file: &File, len: u64, rebuilt: &Rebuilt) -> Result<SourceSummary, Error> {
-        let mut summary = SourceSummary::of_snapshot(file, len)?;
-        summary.cluster = rebuilt.cluster.or(summary.cluster);
-        if rebuilt.may_lack_writes || rebuilt.is_outdated || rebuilt.may_have_older_users {
-            summary.losses.extend(rebuilt.warnings.iter().chain(&rebuilt.member_warnings).cloned());
-        }
-        Ok(summary)
-    }
-
-    /// Adds a loss if an export has left a list of lost data beside the snapshot file at `path`.
-    pub(crate) fn add_listed_loss(&mut self, path: &Path) {
-        let list = path.with_added_extension("lost");
-        if list.exists() {
-            self.losses.push(format!("The file was salvaged from a damaged member. See {}.", list.display()));
-        }
-    }
+    Ok(summary)
 }
 
-impl fmt::Display for SourceSummary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cluster = self.cluster.map_or("unknown".into(), |cluster| cluster.to_string());
-        let last_entry = self
-            .last_entry
-            .map_or("unknown".into(), |last| format!("term {}, index {}", last.term, last.index));
-        let losses = if self.losses.is_empty() {
-            "nothing that it had received".into()
-        } else {
-            self.losses.join("\n            ")
-        };
-        // This matters only if the revision of another source can lie between the two.
-        let confirmed = self.confirmed.filter(|confirmed| confirmed.0 + 1 < self.revision.0);
-        let confirmed = confirmed.map(|revision| format!(", confirmed up to {revision}")).unwrap_or_default();
-        writeln!(f, "Cluster:    {cluster}")?;
-        writeln!(f, "Last entry: {last_entry}")?;
-        writeln!(f, "Revision:   {}{confirmed}", self.revision)?;
-        writeln!(f, "Keys:       {}", self.keys)?;
-        write!(f, "Lost:       {losses}")
-    }
+fn of_snapshot(file: &File) -> Result<SourceSummary, Error> {
+    let len = file.metadata().map_err(read_error)?.len();
+    SourceSummary::of_snapshot(&|buffer, offset| file.read_exact_at(buffer, offset), len)
+}
+
+/// Describes a failed read of a snapshot file.
+pub(crate) fn read_error(error: io::Error) -> Error {
+    Error::Disk(DiskError::new("read the snapshot", &error))
 }

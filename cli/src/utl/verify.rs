@@ -1,4 +1,4 @@
-//! `kontiki utl verify`: checks a stopped member or a snapshot file, prints its [`SourceSummary`], and says what to do
+//! `kontiki utl verify`: checks a stopped member or a snapshot file, prints its summary, and says what to do
 //! about any damage.
 //!
 //! The checks of a member are in `engine::offline::verify`.
@@ -16,8 +16,9 @@ use storage::disk::{DiskError, FileName};
 
 use super::export::{self, ExportToolError};
 use super::member::{DirArgs, StoppedMember, progress_printer};
-use super::summary::SourceSummary;
+use super::summary;
 use super::{Outcome, ToolReport};
+use recovery::source::MemberExportError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VerifyError {
@@ -36,10 +37,8 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
 }
 
 fn verify_snapshot(path: &Path) -> Result<ToolReport, VerifyError> {
-    let read_error = |error| VerifyError::ReadFile(path.to_owned(), error);
-    let file = File::open(path).map_err(read_error)?;
-    let mut summary = SourceSummary::of_snapshot(&file, file.metadata().map_err(read_error)?.len())?;
-    summary.add_listed_loss(path);
+    let file = File::open(path).map_err(|error| VerifyError::ReadFile(path.to_owned(), error))?;
+    let summary = summary::of_file(&file, path)?;
     let outcome = if summary.losses.is_empty() { Outcome::Intact } else { Outcome::Damaged };
     Ok(ToolReport { text: format!("{summary}\n"), outcome })
 }
@@ -70,10 +69,12 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         lines.push(format!("The same files have {} more problems.", report.omitted_problems));
     }
     let is_exportable = matches!(summary, Some(Ok(_)));
-    let is_empty = matches!(summary, Some(Err(ExportToolError::NothingLeft(_))));
+    let is_empty = matches!(summary, Some(Err(ExportToolError::Member(MemberExportError::NothingLeft(_)))));
     lines.extend(summary.map(|summary| match summary {
         Ok(summary) => summary.to_string(),
-        Err(ExportToolError::NothingLeft(_)) => "No data can be exported from this directory.".into(),
+        Err(ExportToolError::Member(MemberExportError::NothingLeft(_))) => {
+            "No data can be exported from this directory.".into()
+        }
         Err(error) => format!("The data cannot be summarized: {error}"),
     }));
     let is_refounded = server::datadir::is_refounded(dir.path());

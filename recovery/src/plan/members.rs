@@ -3,10 +3,11 @@
 //! The summaries show the hosts that exist, with their current names and URLs. The data shows the other members. Such
 //! a member stays in the cluster unless the operator says that it is gone, because its host may only be down.
 
-use super::source::{Member, Source};
+use crate::source::{Member, Source};
 
+/// The members of a restored cluster.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Membership {
+pub struct Membership {
     /// The voters of the new cluster, sorted by name.
     pub members: Vec<Member>,
     /// The names or URLs of the old members that have no summary, whether or not they are in the new cluster.
@@ -15,15 +16,19 @@ pub(super) struct Membership {
     pub remarks: Vec<String>,
 }
 
+/// The reason why the summaries and the operator's list of lost members do not make a cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum MembersError {
+pub enum MembersError {
+    /// Two summaries have this name.
     #[error(
         "two summaries are of a member named {0}. Correct the names in the settings. If both are of one member, \
          the older may have data that the newer lacks, so name its export {0}.db in place of that summary"
     )]
     DuplicateName(String),
+    /// The first name, which the operator has given, is not in the list of known members that follows it.
     #[error("--gone names {0}, but the sources know no such member. They know {1}")]
     UnknownName(String, String),
+    /// All members are gone.
     #[error("no member is left for the new cluster. Add the summary of a host that is to run one")]
     NoMembers,
 }
@@ -70,7 +75,7 @@ pub(super) fn select(
     let is_known =
         |name: &&String| without_summary.contains(name) || members.iter().any(|known| known.name == **name);
     if let Some(name) = gone.iter().find(|name| !is_known(name)) {
-        return Err(MembersError::UnknownName(name.clone(), names(&members)));
+        return Err(MembersError::UnknownName(name.clone(), member_names(&members)));
     }
     members.retain(|member| !gone.contains(&member.name));
     if members.is_empty() {
@@ -87,7 +92,7 @@ pub(super) fn select(
 }
 
 /// Returns the names of `members`, separated by commas.
-pub(super) fn names(members: &[Member]) -> String {
+pub fn member_names(members: &[Member]) -> String {
     members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 

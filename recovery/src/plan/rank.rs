@@ -1,52 +1,16 @@
 //! Chooses the source of a restore.
 //!
-//! Only sources of one [founding](Founding) can be compared, and only the operator knows which founding the clients
-//! need. Within a founding, each [`Rule`] in turn rejects the sources that another remaining source beats.
+//! The operator chooses the [founding](Founding) if there are several. Within it, each [`Rule`] in turn rejects the sources
+//! that another remaining source beats.
 
-use std::cmp::Reverse;
-use std::ptr;
+use storage::seeded;
 
-use engine::membership::attributes::FoundingId;
-use engine::snapshot::bbolt::contents::SourceCluster;
-
-use super::source::{LastEntry, Source};
-
-/// The sources that can hold the same history.
-#[derive(Debug)]
-pub(super) struct Founding<'a> {
-    /// The cluster, or `None` if no source records one.
-    pub cluster: Option<SourceCluster>,
-    /// The sources, including those that do not record enough to be excluded.
-    pub sources: Vec<&'a Source>,
-}
-
-impl Founding<'_> {
-    /// Returns the value of `--founding` that selects this founding.
-    pub(super) fn name(&self) -> String {
-        founding_name(self.cluster)
-    }
-
-    pub(super) fn contains(&self, source: &Source) -> bool {
-        self.sources.iter().any(|own| ptr::eq(*own, source))
-    }
-}
-
-/// Returns the identifier of the founding of `cluster`, or the cluster ID if that is all that is known.
-pub(super) fn founding_name(cluster: Option<SourceCluster>) -> String {
-    match cluster {
-        None => "unknown".into(),
-        Some(SourceCluster { id, founding: None }) => format!("cluster-{id:x}"),
-        // Only the upper half of a provisional identifier has been chosen.
-        Some(SourceCluster { founding: Some(id), .. }) if id.is_provisional() => {
-            format!("{:x}", FoundingId::encode(Some(id)) >> 32)
-        }
-        Some(SourceCluster { founding: Some(id), .. }) => id.to_string(),
-    }
-}
+use super::founding::Founding;
+use crate::source::{LastEntry, Source, SourceKind};
 
 /// The limits that the operator has set on the choice.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Limits<'a> {
+pub struct Limits<'a> {
     /// The value of `--founding`.
     pub founding: Option<&'a str>,
     /// The value of `--source`.
@@ -55,68 +19,57 @@ pub(super) struct Limits<'a> {
     pub is_earlier_point: bool,
 }
 
+/// The result of the ranking.
 #[derive(Debug)]
-pub(super) struct Choice<'a> {
+pub struct Choice<'a> {
+    /// The source to restore.
     pub source: &'a Source,
-    pub founding: &'a Founding<'a>,
+    /// The founding within which it was chosen.
+    pub founding: Founding<'a>,
     /// The sources that were compared with the chosen one, each with the rule by which it has lost.
     pub rejected: Vec<(&'a Source, Rule)>,
 }
 
+/// The reason why no source was chosen.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum RankError {
+pub enum RankError {
+    /// Every source is empty.
     #[error("no source has any data. Add a backup, a snapshot file, or the summary of another member")]
     NoData,
+    /// An earlier point was asked for, but no source is a backup.
     #[error("--to-time and --to-revision need a continuous backup that has that point among the sources")]
     NoBackup,
+    /// The operator must choose one of the foundings with these names.
     #[error("the sources belong to several foundings. Choose the one that has your keys, with {}", flags(.0))]
     SeveralFoundings(Vec<String>),
+    /// The first name, which the operator has given, is not among the others.
     #[error("no source that could be used has the founding {0}. Choose one with {flags}", flags = flags(.1))]
     NoSuchFounding(String, Vec<String>),
+    /// No source that the limits allow has this name.
     #[error("{0} is not a source that could be used. Give --source a name from the column SOURCE")]
     NoSuchSource(String),
+    /// The operator must choose between two sources, because they do not show whether they have the same writes.
     #[error(
         "{damaged} has the later log but is damaged, and {intact} is intact at the same revision. Add --source {intact}, \
          unless {intact} was cut off from the other members while clients wrote to it. In that case, add --source \
          {damaged}"
     )]
-    Undecided { damaged: String, intact: String },
+    Undecided {
+        /// The name of the source that the rules prefer.
+        damaged: String,
+        /// The name of an intact source with the same revision.
+        intact: String,
+    },
 }
 
 fn flags(foundings: &[String]) -> String {
     foundings.iter().map(|name| format!("--founding {name}")).collect::<Vec<_>>().join(" or ")
 }
 
-/// Divides `sources` into foundings. A source that does not record its founding is in each one that it may belong to.
-pub(super) fn foundings(sources: &[Source]) -> Vec<Founding<'_>> {
-    // An emptied member that has never had a leader has no history.
-    let has_history = |source: &&Source| source.contents.founding_id.is_some() || !source.contents.is_empty();
-    let sources: Vec<&Source> = sources.iter().filter(has_history).collect();
-
-    // The sources that say the most about their founding define the foundings, and the others join them.
-    let mut clusters: Vec<_> = sources.iter().map(|source| source.contents.cluster()).collect();
-    clusters
-        .sort_by_key(|cluster| Reverse(cluster.map(|known| known.founding.map(|id| !id.is_provisional()))));
-    let mut foundings: Vec<Founding<'_>> = Vec::new();
-    for cluster in clusters {
-        if !foundings.iter().any(|founding| may_be_equal(founding.cluster, cluster)) {
-            let own = sources.iter().filter(|source| may_be_equal(source.contents.cluster(), cluster));
-            foundings.push(Founding { cluster, sources: own.copied().collect() });
-        }
-    }
-    foundings
-}
-
-/// Returns whether nothing that is known about two foundings tells them apart.
-fn may_be_equal(first: Option<SourceCluster>, second: Option<SourceCluster>) -> bool {
-    let (Some(first), Some(second)) = (first, second) else { return true };
-    first.id == second.id && first.founding.zip(second.founding).is_none_or(|(a, b)| a.is_related_to(b))
-}
-
 /// Chooses the newest source that `limits` allow.
-pub(super) fn choose<'a>(foundings: &'a [Founding<'a>], limits: Limits<'_>) -> Result<Choice<'a>, RankError> {
+pub(super) fn choose<'a>(foundings: &[Founding<'a>], limits: Limits<'_>) -> Result<Choice<'a>, RankError> {
     let is_allowed = |source: &&Source| {
-        (source.is_backup() || !limits.is_earlier_point)
+        (source.kind == SourceKind::Backup || !limits.is_earlier_point)
             && limits.source.is_none_or(|name| name == source.name)
     };
     let mut possible: Vec<_> =
@@ -139,7 +92,7 @@ pub(super) fn choose<'a>(foundings: &'a [Founding<'a>], limits: Limits<'_>) -> R
     if possible.len() > 1 && limits.source.is_none() {
         return Err(RankError::SeveralFoundings(names));
     }
-    let founding = possible[0];
+    let founding = possible[0].clone();
     let (source, rejected) = newest(founding.sources.iter().copied().filter(is_allowed).collect());
     // The later log may have only an election, or else other writes at the same revisions. The sources do not show which.
     let is_intact_equal =
@@ -152,11 +105,25 @@ pub(super) fn choose<'a>(foundings: &'a [Founding<'a>], limits: Limits<'_>) -> R
 }
 
 /// Returns the newest of `sources`, and the rule by which each of the others loses. The sources must belong to one
-/// founding, and there must be at least one.
-pub(super) fn newest(sources: Vec<&Source>) -> (&Source, Vec<(&Source, Rule)>) {
+/// founding.
+///
+/// # Panics
+///
+/// Panics if there is no source.
+pub fn newest(sources: Vec<&Source>) -> (&Source, Vec<(&Source, Rule)>) {
+    let mut order = Rule::ORDER;
+    seeded!(RankRevisionBeforeLog, order.swap(1, 4));
+    newest_by(&order, sources)
+}
+
+/// Works like [`newest`], with the given `rules` in their order.
+pub(super) fn newest_by<'a>(
+    rules: &[Rule],
+    sources: Vec<&'a Source>,
+) -> (&'a Source, Vec<(&'a Source, Rule)>) {
     let mut remaining = sources.clone();
     let mut rejected = Vec::new();
-    for rule in Rule::ORDER {
+    for &rule in rules {
         let rivals = remaining.clone();
         let loses = |source: &mut &Source| rivals.iter().any(|rival| rule.prefers(rival, source, &sources));
         rejected.extend(remaining.extract_if(.., loses).map(|source| (source, rule)));
@@ -169,7 +136,7 @@ pub(super) fn newest(sources: Vec<&Source>) -> (&Source, Vec<(&Source, Rule)>) {
 
 /// A reason why one source loses against another of the same founding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rule {
+pub enum Rule {
     /// Two sources have the same writes to keys, and one has lost fewer of them. This comes before the comparison of
     /// the logs, because every election adds an entry, and members that are stopped one by one hold elections.
     LostKeys,
@@ -181,10 +148,13 @@ pub(super) enum Rule {
     /// A member that was cut off has logged writes that the majority may have replaced. A source whose revision lies
     /// among those writes shows that the cluster has gone on without this member.
     Unconfirmed,
+    /// Of two sources on the same history, the one with the higher revision has all writes of the other.
     LowerRevision,
     /// The later entry may have changed leases or users, which does not raise the revision.
     EarlierEntry,
+    /// Of two sources that are equally new, an intact one is better than a damaged one.
     Damaged,
+    /// Of two sources that are equally new, the one with more keys, and then with fewer doubtful ones, is better.
     MoreDamaged,
     /// A member has the exact leases and users, which a backup notices only afterwards.
     NotAMember,
@@ -193,7 +163,7 @@ pub(super) enum Rule {
 }
 
 impl Rule {
-    const ORDER: [Rule; 9] = [
+    pub(super) const ORDER: [Rule; 9] = [
         Rule::LostKeys,
         Rule::OlderLog,
         Rule::DamagedCopy,
