@@ -19,7 +19,7 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::{BucketScan, RowKey, RowPurpose};
 use crate::mvcc::view::View;
-use crate::replica::{CallId, Fatal};
+use crate::replica::Fatal;
 use crate::snapshot::bbolt::read::{self, Database};
 use crate::snapshot::bbolt::restore::{read_alarms, read_auth, read_compaction_revision, read_leases};
 use crate::types::{LeaseId, Revision, Seq};
@@ -45,27 +45,25 @@ pub enum CompareError {
 /// A row of etcd's bucket `key`, with its value.
 type Row = (RowKey, Vec<u8>);
 
-impl PassiveFollower {
-    /// Compares the store with `database`, which must have applied the same entries. Returns the number of versions of keys
-    /// that it has compared, which are those after revision `after` that no compaction has removed.
-    ///
-    /// `is_compacting` is whether etcd has yet to delete some of the versions that its last compaction has made obsolete.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CompareError::Different`] for the first difference, and another error if a read fails.
-    pub fn compare(
-        &mut self,
-        disk: &mut dyn Disk,
-        clock: &dyn Fn() -> Instant,
-        database: &Database<'_>,
-        after: Revision,
-        is_compacting: bool,
-    ) -> Result<u64, CompareError> {
-        let mut reader = StoreReader { follower: self, disk, clock };
-        reader.compare_tables(database)?;
-        reader.compare_keys(database, after, is_compacting)
-    }
+/// Compares the store of `follower` with `database`, which must have applied the same entries. Returns the number of versions of keys
+/// that it has compared, which are those after revision `after` that no compaction has removed.
+///
+/// `is_compacting` is whether etcd has yet to delete some of the versions that its last compaction has made obsolete.
+///
+/// # Errors
+///
+/// Returns [`CompareError::Different`] for the first difference, and another error if a read fails.
+pub fn compare(
+    follower: &mut PassiveFollower,
+    disk: &mut dyn Disk,
+    clock: &dyn Fn() -> Instant,
+    database: &Database<'_>,
+    after: Revision,
+    is_compacting: bool,
+) -> Result<u64, CompareError> {
+    let mut reader = StoreReader { follower, disk, clock };
+    reader.compare_tables(database)?;
+    reader.compare_keys(database, after, is_compacting)
 }
 
 /// Reads the published store, and waits for its cache misses.
@@ -78,15 +76,9 @@ struct StoreReader<'a> {
 impl StoreReader<'_> {
     fn read<T>(
         &mut self,
-        mut step: impl FnMut(&View<'_, pager::Writer>) -> Result<T, CacheMiss>,
+        step: impl FnMut(&View<'_, pager::Writer>) -> Result<T, CacheMiss>,
     ) -> Result<T, Fatal> {
-        loop {
-            match step(&self.follower.replica.view()) {
-                Ok(value) => return Ok(value),
-                Err(miss) => self.follower.replica.fetch(&miss, CallId(0))?,
-            }
-            self.follower.maintain(self.disk, (self.clock)())?;
-        }
+        self.follower.read(self.disk, self.clock, step)
     }
 
     fn compare_tables(&mut self, database: &Database<'_>) -> Result<(), CompareError> {
@@ -112,7 +104,7 @@ impl StoreReader<'_> {
             return Err(different(&format!("the TTL of lease {:x}", id.0), ttl(ours), ttl(theirs)));
         }
 
-        let store = self.follower.replica.store();
+        let store = self.follower.replica().store();
         let theirs = BTreeSet::from_iter(read_alarms(database, &mut Vec::new())?);
         check_equal("the list of alarms", BTreeSet::from_iter(store.alarms()), theirs)?;
         compare_auth(store.published_auth(), &read_auth(database, &mut Vec::new())?)?;
@@ -126,7 +118,7 @@ impl StoreReader<'_> {
         after: Revision,
         is_compacting: bool,
     ) -> Result<u64, CompareError> {
-        let state = self.follower.replica.store().published_state();
+        let state = self.follower.replica().store().published_state();
         // Only the versions up to the compaction need a scan of the index, which tells those that it has kept.
         let kept_at = if after < state.compacted { state.compacted } else { Revision::NEVER_COMPACTED };
         let mut scan = BucketScan::new(RowPurpose::Image, kept_at, state.revision);

@@ -21,12 +21,14 @@ use storage::pager;
 use storage::wal::recover::Voters;
 use storage::wal::{self, EntryId};
 
-pub use compare::CompareError;
+pub use compare::{CompareError, compare};
 
 use super::message::Message;
 use super::open::{self, Error};
-use super::{Config, Fatal, Replica, Work, log};
+use super::{CallId, Config, Fatal, Replica, Work, log};
 use crate::checkpoint_meta::CheckpointMeta;
+use crate::mvcc::CacheMiss;
+use crate::mvcc::view::View;
 
 /// The ID of the replica. etcd derives its IDs from a hash, so no member has this one or [`LEADER`].
 const FOLLOWER: MemberId = MemberId(u64::MAX - 1);
@@ -182,6 +184,26 @@ impl PassiveFollower {
         while self.replica.poll_message().is_some() || self.replica.poll_event().is_some() {}
         while self.replica.poll_notice().is_some() {}
         Ok(has_worked || self.replica.has_more_work())
+    }
+
+    /// Calls `step` with a view of the published store until it has no cache miss, and loads the missing data in between.
+    ///
+    /// # Errors
+    ///
+    /// See [`PassiveFollower::maintain`].
+    pub fn read<T>(
+        &mut self,
+        disk: &mut dyn Disk,
+        clock: &dyn Fn() -> Instant,
+        mut step: impl FnMut(&View<'_, pager::Writer>) -> Result<T, CacheMiss>,
+    ) -> Result<T, Fatal> {
+        loop {
+            match step(&self.replica.view()) {
+                Ok(value) => return Ok(value),
+                Err(miss) => self.replica.fetch(&miss, CallId(0))?,
+            }
+            self.maintain(disk, clock())?;
+        }
     }
 
     /// Frees all that the compactions have made obsolete, which [`PassiveFollower::maintain`] does only gradually.

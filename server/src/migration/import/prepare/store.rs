@@ -9,7 +9,7 @@ use std::io;
 use std::time::Instant;
 
 use engine::membership::ClusterMembers;
-use engine::replica::passive::{CompareError, PassiveFollower};
+use engine::replica::passive::{CompareError, PassiveFollower, compare};
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
 use engine::types::{Member, Revision};
@@ -181,7 +181,8 @@ impl<'a> PreparedStore<'a> {
         let read_at =
             |buffer: &mut [u8], offset: u64| on_io(buffer.len()).and_then(|()| file.read_at(buffer, offset));
         let database = Database::open(&read_at, file.len, true).map_err(|error| file.error(error))?;
-        let compared = self.follower.compare(&mut self.disk, &Instant::now, &database, after, is_compacting);
+        let compared =
+            compare(&mut self.follower, &mut self.disk, &Instant::now, &database, after, is_compacting);
         self.ambiguous.take_if(|_| compared.is_ok());
         compared.map_err(|error| match error {
             CompareError::Different(description) => CatchUpError::Different(description),
