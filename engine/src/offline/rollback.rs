@@ -386,12 +386,30 @@ fn is_rejected(store: &WritableStore, auth: &mut Auth, command: &Command<'_>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::tests::enabled;
+    use crate::auth::ROOT;
+    use crate::auth::permission::Permission;
     use crate::request::Range;
+
+    /// Returns a state with authentication enabled, in which the user `ann` may use all keys from `x` on.
+    fn enabled() -> Auth {
+        let permission = Permission { access: Access::ReadWrite, key: "x".into(), range_end: "\0".into() };
+        let requests = [
+            AuthRequest::UserAdd(ROOT, b"hash", false),
+            AuthRequest::UserGrantRole(ROOT, ROOT),
+            AuthRequest::UserAdd(b"ann", b"", true),
+            AuthRequest::RoleAdd(b"rest"),
+            AuthRequest::RoleGrant(b"rest", Some(permission)),
+            AuthRequest::UserGrantRole(b"ann", b"rest"),
+            AuthRequest::Enable,
+        ];
+        let execute = |auth: Auth, request| auth.execute(Principal::Member, request).unwrap().1.unwrap();
+        requests.iter().fold(Auth::default(), execute)
+    }
 
     #[test]
     fn denied_transaction_is_dropped_and_a_permitted_one_keeps_no_inverted_range() {
-        let (auth, ann) = (enabled(), Principal::User("ann", 12));
+        let auth = enabled();
+        let ann = Principal::User("ann", auth.revision);
         let txn = |key: &'static [u8], end: &'static [u8]| {
             let read = Op::Range(Range::of(KeyRange::new(key, end)));
             Txn { failure: vec![Op::Txn(Txn { success: vec![read], ..Txn::default() })], ..Txn::default() }

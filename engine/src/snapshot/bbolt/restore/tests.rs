@@ -10,8 +10,9 @@ use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
 use super::*;
-use crate::apply::tests::world::World;
-use crate::auth::{Auth, User};
+use crate::apply::ApplyTask;
+use crate::auth::{Auth, Principal, User};
+use crate::command::{self, RequestId};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::hash_parts;
@@ -19,7 +20,7 @@ use crate::mvcc::range::Progress;
 use crate::mvcc::rows::RowKey;
 use crate::mvcc::view::View;
 use crate::replica::open::{self, OpenedReplica};
-use crate::replica::{CallId, Config, Event, Replica};
+use crate::replica::{CallId, Config, Event, Replica, WritableStore};
 use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
@@ -166,14 +167,26 @@ fn attached<R: ReadPages>(view: &View<'_, R>, id: LeaseId) -> Result<Vec<Vec<u8>
     Ok(keys)
 }
 
+/// Applies and publishes `write`, which must succeed without a cache miss.
+fn apply(store: &mut WritableStore, write: &Write<'_>) {
+    let mut entry = Vec::new();
+    command::encode(&mut entry, RequestId(7), Principal::Anonymous, write);
+    let progress = ApplyTask::new(entry.into()).unwrap().advance(store, &mut Budget(u32::MAX)).unwrap();
+    assert!(matches!(progress, Progress::Done(Ok(_))), "{write:?}");
+    store.publish().unwrap();
+}
+
 /// Builds a store at revision 12, compacted at revision 8, with leases, deletions and a transaction.
-fn sample_store() -> World {
-    let mut world = World::in_memory();
+fn sample_store() -> WritableStore {
+    let config = Config::new(CLUSTER, MemberId(1), 7);
+    #[allow(clippy::disallowed_methods, reason = "the replica is never run")]
+    let opened = open::open(config, &mut MemDisk::new(), None, 1 << 40, Instant::now()).unwrap();
+    let mut store = opened.into_store();
     let put =
         |key: &'static [u8], lease: i64| Put { key, value: b"v", lease: LeaseId(lease), ..Put::default() };
     let delete = |key: &'static [u8]| DeleteRange { keys: KeyRange::new(key, b""), prev_kv: false };
-    world.run(&Write::LeaseGrant(LeaseGrant { id: LeaseId(7), ttl: 60 })).unwrap();
-    world.run(&Write::LeaseGrant(LeaseGrant { id: LeaseId(-8), ttl: 90 })).unwrap();
+    apply(&mut store, &Write::LeaseGrant(LeaseGrant { id: LeaseId(7), ttl: 60 }));
+    apply(&mut store, &Write::LeaseGrant(LeaseGrant { id: LeaseId(-8), ttl: 90 }));
     let writes = [
         Write::Put(put(b"a", 0)),
         Write::Put(put(b"b", 7)),
@@ -195,15 +208,15 @@ fn sample_store() -> World {
         Write::Put(put(b"a", 0)),
     ];
     for write in &writes {
-        world.run(write).unwrap();
+        apply(&mut store, write);
     }
-    world.run(&Write::Compact(Compact { revision: 8, physical: false })).unwrap();
-    world
+    apply(&mut store, &Write::Compact(Compact { revision: 8, physical: false }));
+    store
 }
 
 /// Returns an image of the store, and the metadata that was written into it.
-fn image(world: &World) -> (Vec<u8>, SnapshotMetadata) {
-    let view = world.store.view();
+fn image(store: &WritableStore) -> (Vec<u8>, SnapshotMetadata) {
+    let view = store.view();
     let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
     let ann = User {
         password: b"hash".to_vec(),
@@ -239,20 +252,20 @@ fn write_image<R: ReadPages>(view: &View<'_, R>, metadata: &SnapshotMetadata) ->
 
 #[test]
 fn restored_member_has_the_state_of_the_snapshot() {
-    let mut world = sample_store();
-    let (file, metadata) = image(&world);
+    let store = sample_store();
+    let (file, metadata) = image(&store);
     let target = restore_target(1);
     let (disk, state) = restore_file(&file, &target).unwrap();
     assert_eq!(state, StoreState { revision: Revision(12), compacted: Revision(8) });
     let mut member = RestoredMember::open(disk, &target);
     assert_eq!(member.replica.store().published_state(), state);
     for revision in 8..=12 {
-        assert_eq!(member.read(|view| keys(view, revision)), world.read(|view| keys(view, revision)));
-        assert_eq!(member.read(|view| hash(view, revision)), world.read(|view| hash(view, revision)));
+        assert_eq!(member.read(|view| keys(view, revision)), keys(&store.view(), revision).unwrap());
+        assert_eq!(member.read(|view| hash(view, revision)), hash(&store.view(), revision).unwrap());
     }
     assert_eq!(member.read(leases::read_all), metadata.leases);
     for id in [LeaseId(7), LeaseId(-8)] {
-        assert_eq!(member.read(|view| attached(view, id)), world.read(|view| attached(view, id)));
+        assert_eq!(member.read(|view| attached(view, id)), attached(&store.view(), id).unwrap());
     }
     assert_eq!(*member.replica.auth(), metadata.auth);
     assert_eq!(member.replica.store().alarms().collect::<Vec<_>>(), metadata.alarms);
@@ -272,9 +285,9 @@ fn restored_member_starts_after_the_bootstrap_entries() {
 #[test]
 fn restored_members_share_a_founding_only_if_snapshot_and_flags_are_equal() {
     let founding = |value: &[u8], target: &RestoreTarget, bump| {
-        let mut world = sample_store();
-        world.run(&Write::Put(Put { key: b"last", value, ..Put::default() })).unwrap();
-        let (mut disk, _) = restore_bumped(&image(&world).0, target, bump).unwrap();
+        let mut store = sample_store();
+        apply(&mut store, &Write::Put(Put { key: b"last", value, ..Put::default() }));
+        let (mut disk, _) = restore_bumped(&image(&store).0, target, bump).unwrap();
         let config = Config::new(target.identity.cluster, target.identity.member, 7);
         #[allow(clippy::disallowed_methods, reason = "the replica is never run")]
         let opened = open::open(config, &mut disk, None, 1 << 41, Instant::now()).unwrap();
