@@ -144,8 +144,8 @@ pub use stats::ReplicaStats;
 pub use writes::timings::WriteTimings;
 pub use writes::{Writes, WritesHandle};
 
-/// The store with write access to the index pages, which only the replica has.
-pub(crate) type WritableStore = Store<pager::Writer>;
+/// The store with write access to the index pages, which only the replica or an offline tool has.
+pub type WritableStore = Store<pager::Writer>;
 
 /// The state machine of one cluster member. [`open::open`] creates it from a data directory.
 ///

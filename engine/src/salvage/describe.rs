@@ -8,7 +8,7 @@ use crate::command::Command;
 use crate::request::{AlarmAction, RangeEnd, Write};
 
 /// Describes each change that `entry` may make, in any branch of its transaction, such as `by "ann": put "key"`.
-pub(crate) fn describe_request(entry: &Entry) -> Vec<String> {
+pub fn describe_request(entry: &Entry) -> Vec<String> {
     let Some(Command { principal, write, .. }) = command_of(entry) else { return Vec::new() };
     let effects = Effects::of(entry);
     let puts = effects.puts.iter().map(|(put, _)| format!("put {}", quote(put.key)));

@@ -50,23 +50,32 @@ const DAMAGED_RECORDS_MAX: usize = 1 << 16;
 
 /// The summary of an intact record. Its value stays on the disk.
 #[derive(Clone, Debug)]
-pub(crate) struct Version {
+pub struct Version {
+    /// The key that the record changes.
     pub key: Rc<[u8]>,
+    /// The record's sequence number.
     pub seq: Seq,
     /// The key's previous record, or sequence number 0 if it has none.
     pub prev: Seq,
+    /// The revision of its transaction.
     pub main: Revision,
+    /// Its position within that transaction.
     pub sub: u32,
+    /// The lease to which the key is attached, or [`LeaseId::NONE`].
     pub lease: LeaseId,
-    /// The result of [`content_checksum`] for the key and the value.
+    /// The checksum of the key and the value.
     pub checksum: u32,
+    /// Whether the record deletes the key.
     pub is_tombstone: bool,
     /// The key's version, which is zero in a tombstone.
     pub version: i64,
+    /// Whether the record is the last one of its transaction.
     pub ends_transaction: bool,
+    /// The number of the history segment that holds the record.
     pub segment: u64,
-    /// The position of the record in its segment, and its length, in bytes.
+    /// The position of the record in its segment, in bytes.
     pub offset: u64,
+    /// The length of the record in bytes.
     pub len: u32,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct IndexRemains {
 }
 
 /// Returns the newest checkpoint whose meta page is intact, and the slot of that page.
-pub(crate) fn newest_checkpoint(disk: &mut dyn Disk) -> Result<Option<(PageNo, CheckpointMeta)>, DiskError> {
+pub fn newest_checkpoint(disk: &mut dyn Disk) -> Result<Option<(PageNo, CheckpointMeta)>, DiskError> {
     let mut metas = Vec::new();
     for slot in (0..FIRST_PAGE.min(page_count(disk)?)).map(PageNo) {
         let bytes =
@@ -38,7 +38,7 @@ pub(crate) fn newest_checkpoint(disk: &mut dyn Disk) -> Result<Option<(PageNo, C
 
 /// Erases the meta page of the newest checkpoint in the overlay, so that the previous one is used. Returns
 /// `false` if there is no checkpoint.
-pub(crate) fn hide_newest_checkpoint(disk: &mut OverlayDisk<'_>) -> Result<bool, DiskError> {
+pub fn hide_newest_checkpoint(disk: &mut OverlayDisk<'_>) -> Result<bool, DiskError> {
     let Some((slot, _)) = newest_checkpoint(disk)? else { return Ok(false) };
     let (offset, data) = (layout::offset_of(slot), vec![0; PAGE_SIZE].into());
     disk.run(Op::Write { file: FileName::Index, offset, data, durability: Durability::Cached })?;

@@ -19,7 +19,7 @@ use crate::types::Revision;
 
 /// The writes after a checkpoint, as far as they are readable.
 #[derive(Default)]
-pub(crate) struct LaterWrites {
+pub struct LaterWrites {
     /// The complete transactions in the history. Each change has its value, which is empty for a deletion.
     pub transactions: BTreeMap<Revision, Vec<(Version, Bytes)>>,
     /// The entries in all intact blocks of a WAL that has lost some, in ascending order.
@@ -28,7 +28,7 @@ pub(crate) struct LaterWrites {
 
 impl LaterWrites {
     /// Reads the transactions that follow `checkpoint`, or all of them if it is `None`.
-    pub(crate) fn read_history(
+    pub fn read_history(
         &mut self,
         disk: &mut dyn Disk,
         checkpoint: Option<CheckpointMeta>,
@@ -54,7 +54,7 @@ impl LaterWrites {
     }
 
     /// Reads the entries after the index `after`.
-    pub(crate) fn read_entries(
+    pub fn read_entries(
         &mut self,
         disk: &mut dyn Disk,
         identity: Identity,

@@ -23,9 +23,10 @@ const ALIGNMENT_MATCHES_ENOUGH: usize = 16;
 
 /// The consecutive entries that can be read from the WAL.
 #[derive(Default)]
-pub(crate) struct LogRemains {
+pub struct LogRemains {
     /// The entry that precedes `entries`.
     pub boundary: EntryId,
+    /// The entries, in ascending order.
     pub entries: Vec<Entry>,
     /// The highest index that the member knew to be committed.
     pub commit: u64,
@@ -53,7 +54,7 @@ pub(super) fn readable_entries(disk: &mut dyn Disk, identity: Identity) -> Resul
 }
 
 /// Returns the request in `entry`, if it holds one that can be decoded.
-pub(crate) fn command_of(entry: &Entry) -> Option<Command<'_>> {
+pub fn command_of(entry: &Entry) -> Option<Command<'_>> {
     command::decode(&entry.data).ok().filter(|_| entry.kind == checkpoint_meta::NORMAL)
 }
 
@@ -77,7 +78,7 @@ impl LogRemains {
     }
 
     /// Returns the last entry.
-    pub(crate) fn last(&self) -> EntryId {
+    pub fn last(&self) -> EntryId {
         self.entries.last().map_or(self.boundary, Entry::id)
     }
 
@@ -97,7 +98,7 @@ impl LogRemains {
     /// end of the history. Returns whether exactly one position fits. If none does, all entries are kept.
     ///
     /// Only a checkpoint relates revisions to entries. Without one, the two are compared by content.
-    pub(crate) fn align(&mut self, versions: &[Version]) -> bool {
+    pub fn align(&mut self, versions: &[Version]) -> bool {
         let effects: Vec<Effects<'_>> = self.effects().collect();
         let fit = |end: usize| Some((matching_transactions(&effects[..end], versions)?, end));
         let fits: Vec<(usize, usize)> = (1..=effects.len()).filter_map(fit).collect();
@@ -149,12 +150,16 @@ fn matching_transactions(entries: &[Effects<'_>], versions: &[Version]) -> Optio
 
 /// The keys and leases that an entry may read and write, in any branch of its transaction.
 #[derive(Default)]
-pub(crate) struct Effects<'a> {
-    /// The puts, each with its [`content_checksum`].
+pub struct Effects<'a> {
+    /// The puts, each with the checksum of its key and value.
     pub puts: Vec<(Put<'a>, u32)>,
+    /// The ranges that the entry may delete.
     pub deletes: Vec<KeyRange<'a>>,
+    /// The conditions of its transactions.
     pub compares: Vec<Compare<'a>>,
+    /// The lease that the entry grants.
     pub granted: Option<LeaseId>,
+    /// The lease that the entry revokes.
     pub revoked: Option<LeaseId>,
     compaction: Option<(Revision, Principal<'a>)>,
     /// Whether the entry is a put that does not depend on any key, lease or permission.
@@ -164,7 +169,8 @@ pub(crate) struct Effects<'a> {
 }
 
 impl<'a> Effects<'a> {
-    pub(crate) fn of(entry: &'a Entry) -> Effects<'a> {
+    /// Collects the effects of `entry`. An entry without a decodable request has none.
+    pub fn of(entry: &'a Entry) -> Effects<'a> {
         let mut effects = Effects::default();
         let Some(Command { principal, write, .. }) = command_of(entry) else { return effects };
         match write {
@@ -206,7 +212,8 @@ impl<'a> Effects<'a> {
         !self.puts.is_empty() || !self.deletes.is_empty() || self.revoked.is_some()
     }
 
-    pub(crate) fn may_have_written(&self, version: &Version) -> bool {
+    /// Returns whether one of the entry's changes may have produced `version`.
+    pub fn may_have_written(&self, version: &Version) -> bool {
         if version.is_tombstone {
             return self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(&version.key));
         }

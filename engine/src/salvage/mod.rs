@@ -37,15 +37,15 @@ use crate::mvcc::store::{self, StoreState};
 use crate::progress::OnProgress;
 use crate::request::{CompareTarget, KeyRange};
 use crate::types::{LeaseId, Revision};
-pub(crate) use describe::describe_request;
+pub use describe::describe_request;
 use history::HistoryRemains;
-pub(crate) use history::Version;
+pub use history::Version;
 use index::IndexRemains;
-pub(crate) use index::{hide_newest_checkpoint, newest_checkpoint};
-pub(crate) use later::LaterWrites;
+pub use index::{hide_newest_checkpoint, newest_checkpoint};
+pub use later::LaterWrites;
 use log::keys_in;
-pub(crate) use log::{Effects, LogRemains, command_of};
-pub(crate) use permissions::AuthRemains;
+pub use log::{Effects, LogRemains, command_of};
+pub use permissions::AuthRemains;
 pub use report::LossReport;
 use select::CurrentKeys;
 
@@ -54,13 +54,13 @@ const METADATA_TABLES: [Table; 6] =
     [Table::Auth, Table::Alarm, Table::Bump, Table::Lease, Table::Member, Table::Misc];
 
 /// The row of a lease whose own row is lost. Its TTL gives the owner time to notice the restore.
-pub(crate) const RECREATED_LEASE: Lease = Lease { ttl: 3600, remaining: 0 };
+pub const RECREATED_LEASE: Lease = Lease { ttl: 3600, remaining: 0 };
 
 /// The value that stands in for a lost one while the WAL is applied. It never reaches a snapshot.
-pub(crate) const PLACEHOLDER: &[u8] = b"\0the value of this key was lost before a salvage\0";
+pub const PLACEHOLDER: &[u8] = b"\0the value of this key was lost before a salvage\0";
 
 /// The contents of a store that can be built from a damaged data directory. The values are not in memory.
-pub(crate) struct Salvage {
+pub struct Salvage {
     /// The records of the new store.
     versions: Vec<Version>,
     /// The bytes of those records that were rebuilt from the WAL.
@@ -90,7 +90,7 @@ pub(crate) struct Salvage {
 
 impl Salvage {
     /// Reads the data directory on `disk`. Damage is not an error, but any other failure of the disk is.
-    pub(crate) fn read(
+    pub fn read(
         disk: &mut dyn Disk,
         identity: Identity,
         on_progress: OnProgress<'_>,
@@ -206,7 +206,7 @@ impl Salvage {
     }
 
     /// Returns whether nothing at all could be read.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.loss.is_checkpoint_lost
             && self.state.revision == Revision::INITIAL
             && self.log.entries.is_empty()
@@ -254,7 +254,7 @@ impl Salvage {
 
     /// Reads what else shows the writes after the new store, and adds the placeholders that these need. Call this
     /// before the store is written.
-    pub(crate) fn read_later_writes(
+    pub fn read_later_writes(
         &mut self,
         disk: &mut dyn Disk,
         identity: Identity,
@@ -318,12 +318,12 @@ impl Salvage {
     }
 
     /// Returns the revision of the new store.
-    pub(crate) fn revision(&self) -> Revision {
+    pub fn revision(&self) -> Revision {
         self.state.revision
     }
 
     /// Returns the keys to which a WAL entry may give their previous value again.
-    pub(crate) fn keys_with_reused_values(&self) -> BTreeSet<Vec<u8>> {
+    pub fn keys_with_reused_values(&self) -> BTreeSet<Vec<u8>> {
         let puts = self.log.effects().flat_map(|entry| entry.puts);
         puts.filter(|(put, _)| put.ignore_value).map(|(put, _)| put.key.to_vec()).collect()
     }

@@ -51,7 +51,7 @@ pub(super) fn recover_auth(
 ///
 /// A member names the user of a request only while it sees authentication enabled, and admits an anonymous write
 /// only while it sees it disabled. The two differ from the real state only next to a request that changes it.
-pub(crate) struct AuthRemains {
+pub struct AuthRemains {
     /// The users and roles that are known to be current, with authentication enabled. More rows can only permit
     /// more. The auth revision is 0 unless it is known.
     rows: Auth,
@@ -67,7 +67,7 @@ pub(crate) struct AuthRemains {
 
 impl AuthRemains {
     /// Combines the surviving `rows` with the WAL entries that precede and follow them.
-    pub(crate) fn new(
+    pub fn new(
         mut rows: Vec<AuthRow>,
         may_be_outdated: bool,
         before: &[Entry],
@@ -102,18 +102,18 @@ impl AuthRemains {
     }
 
     /// Returns the users and roles against which the next request is to be checked for [`AuthRemains::decide`].
-    pub(crate) fn rows(&self) -> &Auth {
+    pub fn rows(&self) -> &Auth {
         &self.rows
     }
 
     /// Returns whether authentication is known to be disabled.
-    pub(crate) fn is_disabled(&self) -> bool {
+    pub fn is_disabled(&self) -> bool {
         self.is_enabled == Some(false)
     }
 
     /// Returns whether the cluster has permitted `command`, if that is known. `passes` says whether
     /// [`AuthRemains::rows`] permit it.
-    pub(crate) fn decide(&self, command: &Command<'_>, passes: bool) -> Option<bool> {
+    pub fn decide(&self, command: &Command<'_>, passes: bool) -> Option<bool> {
         match command.principal {
             _ if self.is_disabled() => Some(true),
             Principal::Member => Some(true),
@@ -135,7 +135,7 @@ impl AuthRemains {
 
     /// Moves past `command`, for which [`AuthRemains::decide`] has returned `is_permitted`. `store` holds the
     /// users and roles of the salvaged store after it.
-    pub(crate) fn advance(&mut self, command: &Command<'_>, is_permitted: Option<bool>, store: &Auth) {
+    pub fn advance(&mut self, command: &Command<'_>, is_permitted: Option<bool>, store: &Auth) {
         let revision =
             if let Principal::User(_, revision) = command.principal { Some(revision) } else { None };
         self.revision_min = self.revision_min.max(revision.unwrap_or(0));

@@ -22,7 +22,7 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 impl Salvage {
     /// Writes the new store durably to `target`, or to `source` if that is `None`. The disk must not have an
     /// index, nor a history segment from `first_segment` on. `source` is the disk that was salvaged.
-    pub(crate) fn write(
+    pub fn write(
         &self,
         source: &mut dyn Disk,
         mut target: Option<&mut dyn Disk>,

@@ -53,7 +53,7 @@ use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
 
 pub use repair::open_or_repair;
-pub(crate) use repair::{check_formats, read_members, recover_without_index};
+pub use repair::{check_formats, read_members, recover_without_index};
 
 /// The reason why a data directory cannot be opened. Each message is meant for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -184,7 +184,7 @@ pub struct OpenedReplica {
 
 impl OpenedReplica {
     /// Returns the store at the checkpoint, for a tool that does not run the replica.
-    pub(crate) fn into_store(self) -> WritableStore {
+    pub fn into_store(self) -> WritableStore {
         self.replica.shared.store
     }
 }
@@ -304,7 +304,7 @@ pub fn open(
 /// # Errors
 ///
 /// Returns an error if the index cannot be read.
-pub(crate) fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError> {
+pub fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError> {
     Ok(history_bytes(disk)?.is_some() && pager::is_blank(disk)?)
 }
 
@@ -625,7 +625,7 @@ pub(super) fn create_store(
 }
 
 /// Opens the store at the newest checkpoint on `disk` without looking at the WAL, for an offline tool.
-pub(crate) fn open_checkpoint(config: &Config, disk: &mut dyn Disk) -> Result<WritableStore, Error> {
+pub fn open_checkpoint(config: &Config, disk: &mut dyn Disk) -> Result<WritableStore, Error> {
     let opened = pager::open(disk, None, config.index_limits).map_err(Error::Index)?;
     let checkpoint =
         CheckpointMeta::from_index(&opened).map_err(|error| Error::Mismatch(error.to_string()))?;

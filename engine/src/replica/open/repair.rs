@@ -118,7 +118,7 @@ pub fn open_or_repair(
 ///
 /// This must precede a repair or a salvage. They would take such a file for a corrupt one, even if it is
 /// another file that has shown the damage.
-pub(crate) fn check_formats(disk: &mut dyn Disk) -> Result<(), Error> {
+pub fn check_formats(disk: &mut dyn Disk) -> Result<(), Error> {
     match check_index_format(disk) {
         Err(error) if !error.is_damage() => return Err(error),
         _ => {}
@@ -233,7 +233,7 @@ fn with_older_entries(config: &Config, disk: &mut dyn Disk, recovered: &Recovere
 }
 
 /// Recovers the WAL from the checkpoint on if that is readable, and otherwise from its oldest entry.
-pub(crate) fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recovered, Error> {
+pub fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     // If the checkpoint's applied entry is still readable, corruption of the WAL before it does no harm.
     let payload = pager::read_checkpoint_payload(disk).ok().flatten();
@@ -280,7 +280,7 @@ fn open_quarantined(
 }
 
 /// Returns the membership as of the checkpoint, if there is one and no damage affects it.
-pub(crate) fn read_members(config: &Config, disk: &mut dyn Disk) -> Option<ClusterMembers> {
+pub fn read_members(config: &Config, disk: &mut dyn Disk) -> Option<ClusterMembers> {
     // Opening the index rewrites its meta pages, and the quarantined file must not change.
     let disk = &mut OverlayDisk::new(disk).ok()?;
     let opened = pager::open(disk, None, config.index_limits).ok()?;

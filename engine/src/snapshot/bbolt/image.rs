@@ -86,7 +86,7 @@ impl Image {
 
     /// Stops computing the digest, which only a snapshot file needs. It dominates the time of the second pass on a CPU
     /// without SHA instructions.
-    pub(crate) fn omit_digest(&mut self) {
+    pub fn omit_digest(&mut self) {
         self.digest = None;
     }
 
