@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use engine::snapshot::bbolt::read;
+use recovery::snapshot_file::read;
 
 use crate::codec::KeyError;
 use crate::s3;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use engine::snapshot::bbolt::contents::read_source;
-use engine::snapshot::bbolt::read::{self, Database};
+use recovery::snapshot_file::read::{self, Database};
 
 use crate::ReportProgress;
 use crate::catalog::{Chain, SnapshotName};

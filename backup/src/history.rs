@@ -4,9 +4,9 @@
 //! no segment has: those before the first segment of a chain, and those of a segment that is damaged or missing.
 
 use bytes::Bytes;
-use engine::snapshot::bbolt::read::{self, Database};
 use futures_util::StreamExt;
 use net::pb::mvccpb::KeyValue;
+use recovery::snapshot_file::read::{self, Database};
 
 use crate::catalog::{Chain, SnapshotName};
 use crate::error::Error;

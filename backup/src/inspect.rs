@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use engine::snapshot::bbolt::restore::RestorePlan;
 use futures_util::StreamExt;
+use recovery::snapshot_file::restore::RestorePlan;
 use serde::Serialize;
 
 use crate::ReportProgress;

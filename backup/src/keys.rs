@@ -9,9 +9,9 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use engine::mvcc::rows::RowKey;
-use engine::snapshot::bbolt::read::{self, Database};
 use engine::wire;
 use net::pb::mvccpb::KeyValue;
+use recovery::snapshot_file::read::{self, Database};
 use sha2::{Digest, Sha256};
 
 use crate::error::Error;

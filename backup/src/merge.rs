@@ -12,14 +12,14 @@ use engine::lease::record::Lease;
 use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::contents::{BucketRows, lease_value};
 use engine::snapshot::bbolt::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
-use engine::snapshot::bbolt::read::{self, Database};
-use engine::snapshot::bbolt::restore::read_leases;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 use engine::types::Revision;
 use engine::wire;
 use net::pb::etcdserverpb::{AlarmMember, AlarmType};
 use net::pb::mvccpb::KeyValue;
 use prost::Message;
+use recovery::snapshot_file::read::{self, Database};
+use recovery::snapshot_file::restore::read_leases;
 use sha2::{Digest, Sha256};
 
 use crate::segment::Change;

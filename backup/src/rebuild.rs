@@ -4,8 +4,8 @@ use std::fs::File;
 use std::time::Duration;
 
 use engine::snapshot::bbolt::contents::SourceCluster;
-use engine::snapshot::bbolt::read;
 use futures_util::StreamExt;
+use recovery::snapshot_file::read;
 
 use crate::ReportProgress;
 use crate::catalog::{AUTH_INTERVAL, AuthState, Chain, SegmentName, SnapshotName, Unwatched};

@@ -9,7 +9,7 @@ use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::rand::{self, SystemRandom};
 use bytes::Bytes;
 use engine::mvcc::rows::RowKey;
-use engine::snapshot::bbolt::read::{self, Database};
+use recovery::snapshot_file::read::{self, Database};
 
 use crate::codec::BUFFER_BYTES;
 use crate::error::Error;

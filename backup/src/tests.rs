@@ -10,9 +10,9 @@ use engine::lease::record::Lease;
 use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::contents::lease_value;
 use engine::snapshot::bbolt::layout::put_meta;
-use engine::snapshot::bbolt::read::Database;
-use engine::snapshot::bbolt::restore::RestorePlan;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use recovery::snapshot_file::read::Database;
+use recovery::snapshot_file::restore::RestorePlan;
 use tempfile::TempDir;
 
 use crate::catalog::{AuthState, Chain, SnapshotName, Unwatched};

@@ -93,7 +93,6 @@ pub mod key_range;
 pub mod lease;
 pub mod membership;
 pub mod mvcc;
-pub mod offline;
 pub mod progress;
 pub mod quarantine;
 pub mod replica;

@@ -2,5 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod offline;
 pub mod plan;
+mod replay;
+pub mod snapshot_file;
 pub mod source;

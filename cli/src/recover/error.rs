@@ -3,8 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use engine::snapshot::bbolt::read;
 use recovery::plan::PlanError;
+use recovery::snapshot_file::read;
 use server::datadir::{DataDirError, member_dir};
 
 use super::set_aside::UNFINISHED;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::ptr;
 
 use ::backup::{ChainSummary, Error, Identities, Rebuilt, RestorePoint, Target, Time};
-use engine::snapshot::bbolt::read::{self, hashed_len};
 use recovery::plan::{Findings, Unreadable};
+use recovery::snapshot_file::read::{self, hashed_len};
 use recovery::source::{Contents, Source, SourceKind, SourceSummary};
 
 use super::error::RecoverError;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use ::backup::{RestorePoint, Time};
 use clap::{Args, value_parser};
-use engine::snapshot::bbolt::read::check_hash;
 use recovery::plan::{Limits, Plan, PlanOptions, Proposal, foundings, propose};
+use recovery::snapshot_file::read::check_hash;
 use recovery::source::Source;
 
 use super::error::RecoverError;

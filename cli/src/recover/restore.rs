@@ -7,8 +7,8 @@ use std::fs::File;
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
-use engine::snapshot::bbolt::read;
 use recovery::plan::{Plan, member_names};
+use recovery::snapshot_file::read;
 use recovery::source::{MemberExportError, last_write};
 use server::config::Config;
 use server::datadir::member_dir;

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use engine::snapshot::bbolt::read::{Database, Error, hashed_len};
+use recovery::snapshot_file::read::{Database, Error, hashed_len};
 use recovery::source::{Contents, OnVersion};
 
 use crate::du::default_prefix;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use engine::snapshot::bbolt::read;
+use recovery::snapshot_file::read;
 
 use super::advice::Omissions;
 use super::deletions::ChoiceError;

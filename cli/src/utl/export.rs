@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
-use engine::offline::export::{ExportOptions, Exported};
 use engine::salvage::LossReport;
+use recovery::offline::export::{ExportOptions, Exported};
 use recovery::source::{MemberExport, MemberExportError, SourceSummary, export_member};
 use server::datadir::DataDirError;
 use storage::deletion::{self, Evidence};

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use engine::snapshot::bbolt::read::{self, Error};
+use recovery::snapshot_file::read::{self, Error};
 use storage::disk::DiskError;
 
 /// The verification of the SHA-256 digest at the end of a snapshot file.

@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, value_parser};
-use engine::snapshot::bbolt::read::{self, Database};
-use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
+use recovery::snapshot_file::read::{self, Database};
+use recovery::snapshot_file::restore::{self, RestorePlan, RestoreTarget};
 use server::bootstrap;
 use server::config::flags::{Invocation, StartupError};
 use server::config::{self, Config, HostInfo, Loaded};

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use engine::snapshot::bbolt::read;
+use recovery::snapshot_file::read;
 
 use super::hash_check::HashCheck;
 use crate::output::Progress;

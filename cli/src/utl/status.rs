@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use engine::snapshot::bbolt::read::{self, Database};
-use engine::snapshot::bbolt::status::{SnapshotStatus, status};
+use recovery::snapshot_file::read::{self, Database};
+use recovery::snapshot_file::status::{SnapshotStatus, status};
 
 use super::{Outcome, ToolReport};
 use crate::output::note;

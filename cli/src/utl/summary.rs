@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use ::backup::Rebuilt;
-use engine::snapshot::bbolt::read::Error;
+use recovery::snapshot_file::read::Error;
 use recovery::source::SourceSummary;
 use storage::disk::DiskError;
 

@@ -1,16 +1,16 @@
 //! `kontiki utl verify`: checks a stopped member or a snapshot file, prints its summary, and says what to do
 //! about any damage.
 //!
-//! The checks of a member are in `engine::offline::verify`.
+//! The checks of a member are in `recovery::offline::verify`.
 
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use engine::offline::verify::{Severity, verify};
 use engine::replica::open;
-use engine::snapshot::bbolt::read;
+use recovery::offline::verify::{Severity, verify};
+use recovery::snapshot_file::read;
 use server::datadir::DataDirError;
 use storage::disk::{DiskError, FileName};
 

@@ -4,12 +4,12 @@
 use engine::membership::attributes::FoundingId;
 use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::contents::SourceCluster;
-use engine::snapshot::bbolt::read::{Database, Error};
 use engine::types::Revision;
 use engine::wire::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use super::summary::SourceSummary;
+use crate::snapshot_file::read::{Database, Error};
 
 /// Receives each version of each key in the order of the revisions, and whether it is a tombstone.
 pub type OnVersion<'a> = &'a mut dyn FnMut(&KeyValue<'_>, bool);

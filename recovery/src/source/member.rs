@@ -6,19 +6,19 @@
 use std::io;
 use std::time::Instant;
 
-use engine::offline::export::{ExportError, ExportOptions, Exported, export};
-use engine::offline::peers::read_peer_urls;
 use engine::progress::OnProgress;
 use engine::replica::Config;
 use engine::request::AlarmKind;
 use engine::salvage::LossReport;
-use engine::snapshot::bbolt::read::{self, Database};
-use engine::snapshot::bbolt::restore::read_alarms;
 use engine::types::{MemberId, Revision};
 use storage::disk::{Disk, FileName};
 
 use super::contents::{Contents, Member, OnVersion};
 use super::summary::SourceSummary;
+use crate::offline::export::{ExportError, ExportOptions, Exported, export};
+use crate::offline::peers::read_peer_urls;
+use crate::snapshot_file::read::{self, Database};
+use crate::snapshot_file::restore::read_alarms;
 
 /// The loss of a member whose WAL lacks entries that the member has acknowledged.
 pub const WAL_DAMAGED: &str =

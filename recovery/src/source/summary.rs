@@ -6,10 +6,11 @@
 use std::fmt;
 
 use engine::snapshot::bbolt::contents::{SourceCluster, read_source};
-use engine::snapshot::bbolt::read::{Database, Error, ReadAt};
-use engine::snapshot::bbolt::restore::RestorePlan;
 use engine::types::Revision;
 use storage::wal::EntryId;
+
+use crate::snapshot_file::read::{Database, Error, ReadAt};
+use crate::snapshot_file::restore::RestorePlan;
 
 /// The state that a restore from one source yields.
 #[derive(Debug)]

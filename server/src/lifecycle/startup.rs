@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use engine::offline::peers::read_peer_urls;
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
+use recovery::offline::peers::read_peer_urls;
 use service::jwt::{Jwt, SignError};
 use storage::disk::file::FileDisk;
 use storage::disk::record::Recorder;

@@ -8,8 +8,6 @@
 //! - The replica's WAL is discarded, because the caller can read the entries again. Only checkpoints are durable, and
 //!   after a restart the caller continues from the last one.
 
-mod compare;
-
 use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
@@ -20,8 +18,6 @@ use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 use storage::pager;
 use storage::wal::recover::Voters;
 use storage::wal::{self, EntryId};
-
-pub use compare::{CompareError, compare};
 
 use super::message::Message;
 use super::open::{self, Error};

@@ -17,7 +17,4 @@ pub mod contents;
 pub mod image;
 pub mod layout;
 pub mod leases;
-pub mod read;
-pub mod restore;
-pub mod status;
 pub mod tree;

@@ -14,10 +14,10 @@ use engine::checkpoint_meta::NORMAL;
 use engine::command::{self, Command};
 use engine::replica::Replica;
 use engine::request::{Alarm, AlarmAction, AlarmKind, KeyRange, Op, Put, RangeEnd, Txn, Write};
-use engine::snapshot::bbolt::read::{Database, Error};
-use engine::snapshot::bbolt::restore::{read_alarms, read_auth};
 use engine::types::{LeaseId, MemberId};
 use engine::wire::KeyValue;
+use recovery::snapshot_file::read::{Database, Error};
+use recovery::snapshot_file::restore::{read_alarms, read_auth};
 use storage::wal::Entry;
 
 /// The first version of etcd in which every release authorizes a transaction as Kontiki does.

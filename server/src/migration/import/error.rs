@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use engine::snapshot::bbolt::restore;
+use recovery::snapshot_file::restore;
 use storage::disk::DiskError;
 
 use super::quota::QuotaUsage;

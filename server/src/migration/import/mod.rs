@@ -31,8 +31,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use engine::replica::markers;
-use engine::snapshot::bbolt::read::Database;
-use engine::snapshot::bbolt::restore::{self, RestorePlan};
+use recovery::snapshot_file::read::Database;
+use recovery::snapshot_file::restore::{self, RestorePlan};
 use storage::deletion::{self, Evidence};
 use storage::disk::file::FileDisk;
 use storage::disk::write_behind::WriteBehindDisk;

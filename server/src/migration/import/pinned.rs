@@ -17,7 +17,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use engine::snapshot::bbolt::layout::{ELEMENT_LEN, HEADER_LEN, Meta, PAGE_SIZE, PageKind};
-use engine::snapshot::bbolt::read::{self, Database, ReadAt};
+use recovery::snapshot_file::read::{self, Database, ReadAt};
 use storage::field::{u16_at, u32_at, u64_at};
 
 /// The number of attempts to copy the pages between two commits, and the pause after each.

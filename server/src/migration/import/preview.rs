@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use engine::membership::attributes::FoundingId;
 use engine::membership::record::Row;
-use engine::offline::peers::peer_urls;
-use engine::snapshot::bbolt::read::Database;
-use engine::snapshot::bbolt::restore::{RestorePlan, measure_store};
 use engine::types::{Member, MemberId};
+use recovery::offline::peers::peer_urls;
+use recovery::snapshot_file::read::Database;
+use recovery::snapshot_file::restore::{RestorePlan, measure_store};
 
 use super::check_import_space;
 use super::entry::ApplyLimits;

@@ -6,9 +6,9 @@ use base64::prelude::BASE64_STANDARD;
 use engine::auth::{AuthRequest, Principal};
 use engine::command::{self, Command};
 use engine::membership::MemberChange;
-use engine::offline::rollback::Action;
 use engine::request::{Compare, CompareTarget, DeleteRange, Op, Put, Range, Txn, Write};
 use engine::types::Member;
+use recovery::offline::rollback::Action;
 use serde_json::json;
 
 use super::message::Message;

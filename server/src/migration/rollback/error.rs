@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use engine::offline::export::ExportError;
-use engine::offline::rollback::{SourceError, UnfitMember};
+use recovery::offline::export::ExportError;
+use recovery::offline::rollback::{SourceError, UnfitMember};
 
 use crate::datadir::DataDirError;
 

@@ -11,8 +11,8 @@
 use std::io::{self, Write};
 
 use engine::membership::ClusterMembers;
-use engine::offline::rollback::LogTail;
 use raft::{ConfState, MemberId};
+use recovery::offline::rollback::LogTail;
 use serde_json::{Map, Value, json};
 use storage::wal::{EntryId, Identity};
 

@@ -23,10 +23,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use engine::offline::export::ExportError;
-use engine::offline::rollback::RollbackSource;
 use engine::progress::OnProgress;
 use engine::types::Revision;
+use recovery::offline::export::ExportError;
+use recovery::offline::rollback::RollbackSource;
 use rustix::fs::{FallocateFlags, fallocate};
 use storage::deletion::{self, Evidence};
 use storage::disk::file::FileDisk;

@@ -6,13 +6,13 @@ use engine::auth::{AuthRequest, Principal};
 use engine::command::{self, RequestId};
 use engine::membership::MemberChange;
 use engine::membership::change::MemberProposal;
-use engine::offline::rollback::Action;
 use engine::request::*;
 use engine::types::{LeaseId, Member, MemberId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use raft::ConfChange;
+use recovery::offline::rollback::Action;
 
 use super::entry::{ROOT, encode};
 use super::{RollbackError, check_quota};

@@ -9,10 +9,11 @@ use std::io;
 use std::time::Instant;
 
 use engine::membership::ClusterMembers;
-use engine::replica::passive::{CompareError, PassiveFollower, compare};
-use engine::snapshot::bbolt::read::Database;
-use engine::snapshot::bbolt::restore::{self, RestorePlan};
+use engine::replica::passive::PassiveFollower;
 use engine::types::{Member, Revision};
+use recovery::snapshot_file::compare::{CompareError, compare};
+use recovery::snapshot_file::read::Database;
+use recovery::snapshot_file::restore::{self, RestorePlan};
 use storage::disk::file::FileDisk;
 use storage::disk::{Disk, DiskError, FileName, Op, Outcome};
 use storage::pager::mapping;

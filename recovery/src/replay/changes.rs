@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use engine::apply::txn::{self, CompareTask};
+use engine::mvcc::index::entry::KeyEntry;
+use engine::mvcc::index::table::Table;
+use engine::mvcc::range::Progress;
+use engine::replica::Fatal;
+use engine::request::{KeyRange, Op, Put, Write};
+use engine::salvage::Version;
+use engine::types::LeaseId;
 use storage::sched::Budget;
 
-use super::store::OfflineStore;
-use crate::apply::txn::{self, CompareTask};
-use crate::mvcc::index::entry::KeyEntry;
-use crate::mvcc::index::table::Table;
-use crate::mvcc::range::Progress;
-use crate::replica::Fatal;
-use crate::request::{KeyRange, Op, Put, Write};
-use crate::salvage::Version;
-use crate::types::LeaseId;
+use crate::offline::store::OfflineStore;
 
 /// The changes that a request makes if it is permitted and passes its checks.
 #[derive(Default)]

@@ -14,6 +14,19 @@ mod key_map;
 mod links;
 mod plan;
 
+use engine::checkpoint_meta::IndexedConfState;
+use engine::membership::attributes::ClusterAttributes;
+use engine::membership::record::Row;
+use engine::mvcc::history::import::HistoryImporter;
+use engine::mvcc::history::jump::JumpTable;
+use engine::mvcc::history::record::{self, Change, NewRecord, Record};
+use engine::mvcc::index::table::Table;
+use engine::mvcc::store::StoreState;
+use engine::mvcc::{history, rows};
+use engine::snapshot::transfer::build::{NewIndex, StoreBuilder};
+use engine::snapshot::transfer::hint::Hint;
+use engine::snapshot::transfer::install;
+use engine::types::{LeaseId, Member, Revision, Seq};
 use raft::ConfState;
 use storage::disk::mem::MemDisk;
 use storage::disk::{Disk, DiskError, Durability, Op};
@@ -22,19 +35,6 @@ use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, EntryId, Identity};
 
 use super::read;
-use crate::checkpoint_meta::IndexedConfState;
-use crate::membership::attributes::ClusterAttributes;
-use crate::membership::record::Row;
-use crate::mvcc::history::import::HistoryImporter;
-use crate::mvcc::history::record::{self, Change, NewRecord, Record};
-use crate::mvcc::history::{self, jump::JumpTable};
-use crate::mvcc::index::table::Table;
-use crate::mvcc::rows;
-use crate::mvcc::store::StoreState;
-use crate::snapshot::transfer::build::{NewIndex, StoreBuilder};
-use crate::snapshot::transfer::hint::Hint;
-use crate::snapshot::transfer::install;
-use crate::types::{LeaseId, Member, Revision, Seq};
 use founding::FoundingHasher;
 pub use founding::of_import as import_founding;
 use plan::KeyRow;
@@ -188,7 +188,7 @@ type RunOp<'a> = &'a mut dyn FnMut(Op) -> Result<(), DiskError>;
 
 /// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.
 ///
-/// It also writes the [hash parts](crate::mvcc::hash_parts), while each record is in the CPU's cache. An imported member
+/// It also writes the [hash parts](engine::mvcc::hash_parts), while each record is in the CPU's cache. An imported member
 /// compares its hash with a peer's before it serves, and both would otherwise have to read their whole history for that.
 struct KeyImporter {
     builder: StoreBuilder,

@@ -1,9 +1,9 @@
 //! Tests that an intact file of another format is refused and left alone, and is told from a corrupt one.
 
+use engine::quarantine;
 use storage::pager::page::PAGE_SIZE;
 
 use super::*;
-use crate::quarantine;
 
 /// A structure that carries a format number.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +45,7 @@ fn stopped_member() -> MemDisk {
 
 /// Sets the format number of `part`, and corrects the checksums.
 fn set_format(disk: &mut MemDisk, part: Part, format: u8) {
-    let (_, checkpoint) = crate::salvage::newest_checkpoint(disk).unwrap().unwrap();
+    let (_, checkpoint) = engine::salvage::newest_checkpoint(disk).unwrap().unwrap();
     assert!(checkpoint.mark.written > 0);
     let active = (FileName::History(checkpoint.mark.segment), checkpoint.mark.offset as usize);
     for (file, mut content) in contents(disk) {
@@ -139,7 +139,7 @@ fn chunk_of_another_format_that_a_read_finds_leaves_no_quarantine() {
 #[test]
 fn flipped_bit_in_a_format_number_is_not_another_format() {
     let mut intact = stopped_member();
-    let (slot, checkpoint) = crate::salvage::newest_checkpoint(&mut intact).unwrap().unwrap();
+    let (slot, checkpoint) = engine::salvage::newest_checkpoint(&mut intact).unwrap().unwrap();
     let page = |no: u32| u64::from(no) * PAGE_SIZE as u64;
     let (segment, _) = intact
         .list()

@@ -7,13 +7,14 @@ use std::io;
 use std::ops::Range;
 
 use aws_lc_rs::digest;
+use engine::mvcc::index::layout::CHAIN_MAX;
+use engine::snapshot::bbolt::contents::BucketRows;
+use engine::snapshot::bbolt::image::DIGEST_LEN;
+use engine::snapshot::bbolt::layout::{
+    BUCKET_LEN, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Meta, PAGE_SIZES, PageKind,
+};
 use storage::disk::DiskError;
 use storage::field::{u16_at, u32_at, u64_at};
-
-use super::contents::BucketRows;
-use super::image::DIGEST_LEN;
-use super::layout::{BUCKET_LEN, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Meta, PAGE_SIZES, PageKind};
-use crate::mvcc::index::layout::CHAIN_MAX;
 
 /// A function that fills a buffer with the bytes of the file at the given offset.
 pub type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
@@ -365,11 +366,11 @@ fn newest_meta(read_at: ReadAt<'_>, len: u64) -> Result<Meta, Error> {
 mod tests {
     use std::cell::Cell;
 
+    use engine::snapshot::bbolt::layout::{PAGE_SIZE, bucket_value, put_header, put_meta, put_words};
+    use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
     use sha2::{Digest, Sha256};
 
     use super::*;
-    use crate::snapshot::bbolt::layout::{PAGE_SIZE, bucket_value, put_header, put_meta, put_words};
-    use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 
     /// Opens an in-memory file and reads all of its buckets.
     fn open(file: &[u8], skip_hash_check: bool) -> Result<Vec<(String, BucketRows)>, Error> {

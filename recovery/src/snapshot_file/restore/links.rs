@@ -4,9 +4,8 @@
 
 use std::num::NonZeroU32;
 
+use engine::types::Seq;
 use fixedbitset::FixedBitSet;
-
-use crate::types::Seq;
 
 /// The number of rows that share one count of the obsolete rows before them.
 const GROUP_ROWS: usize = 256;

@@ -5,7 +5,7 @@
 //! result of applying is held in memory.
 //!
 //! If the checkpoint is damaged and the operator accepts a loss, the export tries to start from another state
-//! from which the WAL continues. As a last resort, it exports a [salvaged](crate::salvage) store. If the WAL
+//! from which the WAL continues. As a last resort, it exports a [salvaged](engine::salvage) store. If the WAL
 //! is damaged, the history may replace the lost entries.
 //!
 //! Changes of the membership are not applied, because a restore replaces the members in any case.
@@ -13,6 +13,18 @@
 use std::io;
 use std::time::Instant;
 
+use engine::checkpoint_meta::CheckpointMeta;
+use engine::membership::attributes::FoundingId;
+use engine::progress::{OnProgress, StageProgress};
+use engine::quarantine;
+use engine::replica::open::{self, OpenedReplica};
+use engine::replica::{Config, Fatal};
+use engine::salvage::{self, LaterWrites, LogRemains, LossReport, Salvage};
+use engine::snapshot::bbolt::contents::{SnapshotMetadata, SourceCluster};
+use engine::snapshot::bbolt::image::Image;
+use engine::snapshot::bbolt::leases;
+use engine::snapshot::transfer::install;
+use engine::types::Revision;
 use raft::ConfState;
 use storage::deletion::{self, Evidence};
 use storage::disk::overlay::OverlayDisk;
@@ -22,21 +34,8 @@ use storage::seeded;
 use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, EntryId, inspect};
 
-use super::replay::{self, Replayed};
-use super::salvaged;
 use super::store::OfflineStore;
-use crate::checkpoint_meta::CheckpointMeta;
-use crate::membership::attributes::FoundingId;
-use crate::progress::{OnProgress, StageProgress};
-use crate::quarantine;
-use crate::replica::open::{self, OpenedReplica};
-use crate::replica::{Config, Fatal};
-use crate::salvage::{self, LaterWrites, LogRemains, LossReport, Salvage};
-use crate::snapshot::bbolt::contents::{SnapshotMetadata, SourceCluster};
-use crate::snapshot::bbolt::image::Image;
-use crate::snapshot::bbolt::leases;
-use crate::snapshot::transfer::install;
-use crate::types::Revision;
+use crate::replay::{self, Replayed, salvaged};
 
 /// The memory budget for chunks of the history, in bytes.
 pub(super) const HISTORY_CACHE_BYTES: usize = 16 << 20;

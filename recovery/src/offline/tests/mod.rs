@@ -11,6 +11,12 @@ use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use engine::mvcc::hash::HashTask;
+use engine::mvcc::range::Progress;
+use engine::replica::{CallId, Config, Event, Replica, open};
+use engine::request::{Compact, DeleteRange, KeyRange, LeaseGrant, Put, Write};
+use engine::snapshot::bbolt::contents::read_source;
+use engine::types::{LeaseId, MemberId, Revision};
 use storage::disk::mem::MemDisk;
 use storage::disk::{Disk, FileName, Op};
 use storage::pager::Limits;
@@ -19,15 +25,9 @@ use storage::wal::{self, Identity};
 
 use super::export::{ExportError, ExportOptions, Exported, export};
 use super::verify::{Severity, VerifyReport, verify};
-use crate::mvcc::hash::HashTask;
-use crate::mvcc::range::Progress;
-use crate::replica::{CallId, Config, Event, Replica, open};
-use crate::request::{Compact, DeleteRange, KeyRange, LeaseGrant, Put, Write};
-use crate::snapshot::bbolt::contents::read_source;
-use crate::snapshot::bbolt::read::Database;
-use crate::snapshot::bbolt::restore::{RestorePlan, RestoreTarget, restore};
-use crate::snapshot::bbolt::status::status;
-use crate::types::{LeaseId, MemberId, Revision};
+use crate::snapshot_file::read::Database;
+use crate::snapshot_file::restore::{RestorePlan, RestoreTarget, restore};
+use crate::snapshot_file::status::status;
 
 #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
 fn start_time() -> Instant {
@@ -338,7 +338,7 @@ fn corrupt_wal_is_exported_only_if_the_loss_is_accepted() {
 #[test]
 fn quarantine_is_reported_and_intact_data_is_still_exported() {
     let (mut disk, hash) = killed_member();
-    crate::quarantine::begin(&mut disk, "a read failed").unwrap();
+    engine::quarantine::begin(&mut disk, "a read failed").unwrap();
     let files: Vec<_> = run_verify(&mut disk).problems.iter().map(|problem| problem.file).collect();
     assert_eq!(files, [Some(FileName::Quarantine)]);
     let (exported, file) = run_export(&mut disk, false).unwrap();

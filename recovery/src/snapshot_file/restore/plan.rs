@@ -8,18 +8,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 
+use engine::auth::Auth;
+use engine::auth::record::{self as auth, AuthRow};
+use engine::lease::record::{self as lease, Lease, TTL_MAX};
+use engine::mvcc::index::table::Table;
+use engine::mvcc::rows::RowKey;
+use engine::mvcc::store::{self, StoreState};
+use engine::request::AlarmKind;
+use engine::types::{LeaseId, MemberId, Revision, Seq};
+use engine::wire::{self, KeyValue};
+
 use super::key_map::KeyMap;
 use super::links::RowLinks;
-use crate::auth::Auth;
-use crate::auth::record::{self as auth, AuthRow};
-use crate::lease::record::{self as lease, Lease, TTL_MAX};
-use crate::mvcc::index::table::Table;
-use crate::mvcc::rows::RowKey;
-use crate::mvcc::store::{self, StoreState};
-use crate::request::AlarmKind;
-use crate::snapshot::bbolt::read::{Database, Error};
-use crate::types::{LeaseId, MemberId, Revision, Seq};
-use crate::wire::{self, KeyValue};
+use crate::snapshot_file::read::{Database, Error};
 
 /// The highest revision or auth revision that a restored store may have. It leaves room for future writes.
 const REVISION_MAX: i64 = i64::MAX / 2;

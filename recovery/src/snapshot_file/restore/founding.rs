@@ -3,13 +3,13 @@
 //! The members of a cluster are restored separately, so they cannot agree on a random number. They agree on a
 //! hash instead, which differs if they are given different snapshots or different flags.
 
+use engine::membership::attributes::{Founding, FoundingId, Origin};
+use engine::mvcc::store::StoreState;
 use sha1::{Digest, Sha1};
 use storage::wal::EntryId;
 
 use super::{BOOTSTRAP_TERM, RestorePlan};
-use crate::membership::attributes::{Founding, FoundingId, Origin};
-use crate::mvcc::store::StoreState;
-use crate::snapshot::bbolt::read::{Database, Error};
+use crate::snapshot_file::read::{Database, Error};
 
 /// The buckets other than `key` whose rows a restore keeps.
 const SMALL_BUCKETS: [&str; 5] = ["lease", "alarm", "auth", "authUsers", "authRoles"];

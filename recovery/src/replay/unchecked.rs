@@ -5,16 +5,16 @@
 
 use std::collections::BTreeMap;
 
+use engine::command::Command;
+use engine::mvcc::index::entry::KeyEntry;
+use engine::replica::Fatal;
+use engine::request::{CompareTarget, Put, Write};
+use engine::salvage::{self, Effects, LossReport};
+use engine::types::{LeaseId, Revision};
 use storage::wal::Entry;
 
 use super::changes::KeyChanges;
-use super::store::OfflineStore;
-use crate::command::Command;
-use crate::mvcc::index::entry::KeyEntry;
-use crate::replica::Fatal;
-use crate::request::{CompareTarget, Put, Write};
-use crate::salvage::{self, Effects, LossReport};
-use crate::types::{LeaseId, Revision};
+use crate::offline::store::OfflineStore;
 
 /// The state that is needed to keep the keys that unchecked requests delete.
 pub(super) struct UncheckedRequests {

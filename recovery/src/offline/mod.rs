@@ -9,15 +9,11 @@
 //! code on an [`OverlayDisk`](storage::disk::overlay::OverlayDisk), and therefore see the state that the server
 //! would start with. `docs/internals/offline-tools.md` describes the design.
 
-mod changes;
 pub mod export;
 mod pages;
 pub mod peers;
-mod replay;
 pub mod rollback;
-mod salvaged;
-mod store;
-mod unchecked;
+pub(crate) mod store;
 pub mod verify;
 mod versions;
 

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use engine::checkpoint_meta::CONF_CHANGE;
+use engine::membership::MemberChange;
+use engine::membership::change::MemberProposal;
+use engine::replica::{Config, open};
+use engine::types::{Member, MemberId};
 use raft::ConfChange;
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError};
 use storage::wal::Entry;
-
-use crate::checkpoint_meta::CONF_CHANGE;
-use crate::membership::MemberChange;
-use crate::membership::change::MemberProposal;
-use crate::replica::{Config, open};
-use crate::types::{Member, MemberId};
 
 /// Returns the [`peer_urls`] of the member on `disk`, which is only read. Damaged files contribute no URL.
 ///

@@ -10,6 +10,21 @@ use std::io;
 use std::time::Instant;
 
 use bytes::Bytes;
+use engine::apply::authorize::AuthorizeTask;
+use engine::auth::permission::Access;
+use engine::auth::{Auth, AuthRequest, Principal};
+use engine::checkpoint_meta::{CONF_CHANGE, IndexedConfState};
+use engine::command::{self, Command, RequestId};
+use engine::membership::change::MemberProposal;
+use engine::membership::{ClusterMembers, MemberChange};
+use engine::mvcc::range::Progress;
+use engine::progress::{OnProgress, StageProgress};
+use engine::replica::{Config, Fatal, WritableStore, open};
+use engine::request::{AlarmKind, KeyRange, Op, RangeEnd, Txn, Write};
+use engine::snapshot::bbolt::contents::SnapshotMetadata;
+use engine::snapshot::bbolt::image::Image;
+use engine::snapshot::bbolt::leases;
+use engine::types::{Member, MemberId, Revision};
 use raft::{ConfChange, ConfState};
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, FileName};
@@ -20,21 +35,6 @@ use storage::wal::{self, Entry, EntryId, HardState};
 use super::export::{ExportError, HISTORY_CACHE_BYTES};
 use super::pages::PageCache;
 use super::store::OfflineStore;
-use crate::apply::authorize::AuthorizeTask;
-use crate::auth::permission::Access;
-use crate::auth::{Auth, AuthRequest, Principal};
-use crate::checkpoint_meta::{CONF_CHANGE, IndexedConfState};
-use crate::command::{self, Command, RequestId};
-use crate::membership::change::MemberProposal;
-use crate::membership::{ClusterMembers, MemberChange};
-use crate::mvcc::range::Progress;
-use crate::progress::{OnProgress, StageProgress};
-use crate::replica::{Config, Fatal, WritableStore, open};
-use crate::request::{AlarmKind, KeyRange, Op, RangeEnd, Txn, Write};
-use crate::snapshot::bbolt::contents::SnapshotMetadata;
-use crate::snapshot::bbolt::image::Image;
-use crate::snapshot::bbolt::leases;
-use crate::types::{Member, MemberId, Revision};
 
 /// The marker files of a member whose data must not become etcd's, each with the state that it records.
 const UNFIT_MARKERS: [(FileName, UnfitMember); 4] = [
@@ -385,10 +385,11 @@ fn is_rejected(store: &WritableStore, auth: &mut Auth, command: &Command<'_>) ->
 
 #[cfg(test)]
 mod tests {
+    use engine::auth::ROOT;
+    use engine::auth::permission::Permission;
+    use engine::request::Range;
+
     use super::*;
-    use crate::auth::ROOT;
-    use crate::auth::permission::Permission;
-    use crate::request::Range;
 
     /// Returns a state with authentication enabled, in which the user `ann` may use all keys from `x` on.
     fn enabled() -> Auth {

@@ -6,11 +6,11 @@
 //! Reclaim may have removed any obsolete record up to the compaction revision, so a missing record is an
 //! error only if a later revision needs it.
 
-use crate::mvcc::history::record::Record;
-use crate::mvcc::index::entry::KeyEntry;
-use crate::mvcc::store::StoreState;
-use crate::snapshot::transfer::hint::Hint;
-use crate::types::{Revision, Seq};
+use engine::mvcc::history::record::Record;
+use engine::mvcc::index::entry::KeyEntry;
+use engine::mvcc::store::StoreState;
+use engine::snapshot::transfer::hint::Hint;
+use engine::types::{Revision, Seq};
 
 /// A defect of a record or an index entry. The text continues a sentence that names the item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -162,9 +162,10 @@ impl VersionChecker {
 
 #[cfg(test)]
 mod tests {
+    use engine::mvcc::history::record::{self, Change, NewRecord};
+    use engine::types::LeaseId;
+
     use super::*;
-    use crate::mvcc::history::record::{self, Change, NewRecord};
-    use crate::types::LeaseId;
 
     /// Adds a put of `key` that was created at revision 2, and returns its index entry.
     fn put(

@@ -1,16 +1,17 @@
-//! Applies the WAL to a [salvaged](crate::salvage) store, and updates the description of what is lost.
+//! Applies the WAL to a [salvaged](engine::salvage) store, and updates the description of what is lost.
 
 use std::collections::BTreeMap;
 
-use super::replay::{self, Replayed};
-use super::store::OfflineStore;
-use crate::progress::OnProgress;
-use crate::replica::{Fatal, WritableStore};
-use crate::salvage::{LaterWrites, PLACEHOLDER, Salvage};
+use engine::progress::OnProgress;
+use engine::replica::{Fatal, WritableStore};
+use engine::salvage::{LaterWrites, PLACEHOLDER, Salvage};
+
+use super::Replayed;
+use crate::offline::store::OfflineStore;
 
 /// Applies the entries of `salvage` and `later` to `member`, which holds its store, and removes the placeholders.
 /// Keys that the entries have written again are removed from the loss report.
-pub(super) fn replay(
+pub(crate) fn replay(
     member: &mut OfflineStore<'_>,
     salvage: &mut Salvage,
     later: LaterWrites,
@@ -18,7 +19,7 @@ pub(super) fn replay(
 ) -> Result<Replayed, Fatal> {
     let (reused, before) = (salvage.keys_with_reused_values(), salvage.revision());
     let (log, loss) = (std::mem::take(&mut salvage.log), &mut salvage.loss);
-    let replayed = replay::replay(member, log, later, salvage.auth.take(), loss, on_progress)?;
+    let replayed = super::replay(member, log, later, salvage.auth.take(), loss, on_progress)?;
     for key in std::mem::take(&mut loss.unconfirmed_keys) {
         let entry = member.live_entry(&key)?;
         if entry.is_some_and(|entry| entry.modified <= before || reused.contains(&key)) {

@@ -18,7 +18,7 @@ fn restarted_member(keys: Range<usize>) -> MemDisk {
     member.write(&Write::LeaseGrant(LeaseGrant { id: LeaseId(7), ttl: 600 }));
     member.write_keys(keys);
     let mut disk = Member::start(member.disk, 2).disk;
-    assert_eq!(crate::salvage::newest_checkpoint(&mut disk), Ok(None));
+    assert_eq!(engine::salvage::newest_checkpoint(&mut disk), Ok(None));
     disk
 }
 
@@ -38,7 +38,7 @@ fn lose_log(disk: &MemDisk) -> [MemDisk; 3] {
 
 /// Returns the last entry of the newest checkpoint.
 fn applied(disk: &mut MemDisk) -> EntryId {
-    crate::salvage::newest_checkpoint(disk).unwrap().map(|(_, meta)| meta.applied).unwrap_or_default()
+    engine::salvage::newest_checkpoint(disk).unwrap().map(|(_, meta)| meta.applied).unwrap_or_default()
 }
 
 /// Checks that the only member refuses to start on `disk`, and changes nothing.
@@ -226,7 +226,7 @@ fn quiet_member_has_its_values_outside_the_wal_without_a_checkpoint() {
         member.now += config().checkpoint_idle;
         (0..10).for_each(|_| member.run_once());
         let (hash, mut disk) = (member.hash(), member.disk);
-        assert_eq!(crate::salvage::newest_checkpoint(&mut disk), Ok(None));
+        assert_eq!(engine::salvage::newest_checkpoint(&mut disk), Ok(None));
         assert_eq!(Member::start(disk.clone(), 2).hash(), hash);
         let [.., mut without_wal] = lose_log(&disk);
         assert_eq!(run_export(&mut without_wal, true).unwrap().0.keys, u64::from(count));

@@ -7,23 +7,23 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Instant;
 
+use engine::auth::Auth;
+use engine::lease::record;
+use engine::mvcc::CacheMiss;
+use engine::mvcc::index::table::Table;
+use engine::mvcc::range::Progress;
+use engine::mvcc::rows::{BucketScan, RowKey, RowPurpose};
+use engine::mvcc::view::View;
+use engine::replica::Fatal;
+use engine::replica::passive::PassiveFollower;
+use engine::types::{LeaseId, Revision, Seq};
+use engine::wire::KeyValue;
 use storage::disk::Disk;
 use storage::pager;
 use storage::sched::Budget;
 
-use super::PassiveFollower;
-use crate::auth::Auth;
-use crate::lease::record;
-use crate::mvcc::CacheMiss;
-use crate::mvcc::index::table::Table;
-use crate::mvcc::range::Progress;
-use crate::mvcc::rows::{BucketScan, RowKey, RowPurpose};
-use crate::mvcc::view::View;
-use crate::replica::Fatal;
-use crate::snapshot::bbolt::read::{self, Database};
-use crate::snapshot::bbolt::restore::{read_alarms, read_auth, read_compaction_revision, read_leases};
-use crate::types::{LeaseId, Revision, Seq};
-use crate::wire::KeyValue;
+use crate::snapshot_file::read::{self, Database};
+use crate::snapshot_file::restore::{read_alarms, read_auth, read_compaction_revision, read_leases};
 
 /// The bytes of the store's rows that are read ahead of etcd's.
 const BUFFER_BYTES: usize = 1 << 20;

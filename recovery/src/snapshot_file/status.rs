@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use engine::mvcc::rows::RowKey;
+use engine::wire::KeyValue;
+
 use super::read::{Database, Error};
-use crate::mvcc::rows::RowKey;
-use crate::wire::KeyValue;
 
 /// The summary of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

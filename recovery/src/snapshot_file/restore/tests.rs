@@ -4,32 +4,31 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
+use engine::apply::ApplyTask;
+use engine::auth::{Auth, Principal, User};
+use engine::command::{self, RequestId};
+use engine::mvcc::hash::{HashTask, KvHash};
+use engine::mvcc::range::Progress;
+use engine::mvcc::rows::RowKey;
+use engine::mvcc::view::View;
+use engine::mvcc::{CacheMiss, hash_parts};
+use engine::replica::open::{self, OpenedReplica};
+use engine::replica::{CallId, Config, Event, Replica, WritableStore};
+use engine::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
+use engine::snapshot::bbolt::contents::SnapshotMetadata;
+use engine::snapshot::bbolt::image::Image;
+use engine::snapshot::bbolt::layout::put_meta;
+use engine::snapshot::bbolt::leases;
+use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use engine::types::MemberId;
+use engine::wire::{self, KeyValue};
 use storage::disk::mem::MemDisk;
 use storage::disk::pcg::Pcg;
 use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
 use super::*;
-use crate::apply::ApplyTask;
-use crate::auth::{Auth, Principal, User};
-use crate::command::{self, RequestId};
-use crate::mvcc::CacheMiss;
-use crate::mvcc::hash::{HashTask, KvHash};
-use crate::mvcc::hash_parts;
-use crate::mvcc::range::Progress;
-use crate::mvcc::rows::RowKey;
-use crate::mvcc::view::View;
-use crate::replica::open::{self, OpenedReplica};
-use crate::replica::{CallId, Config, Event, Replica, WritableStore};
-use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
-use crate::snapshot::bbolt::contents::SnapshotMetadata;
-use crate::snapshot::bbolt::image::Image;
-use crate::snapshot::bbolt::layout::put_meta;
-use crate::snapshot::bbolt::leases;
-use crate::snapshot::bbolt::read::Database;
-use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
-use crate::types::MemberId;
-use crate::wire::{self, KeyValue};
+use crate::snapshot_file::read::Database;
 
 const CLUSTER: u64 = 0xc1;
 
@@ -218,12 +217,9 @@ fn sample_store() -> WritableStore {
 fn image(store: &WritableStore) -> (Vec<u8>, SnapshotMetadata) {
     let view = store.view();
     let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
-    let ann = User {
-        password: b"hash".to_vec(),
-        no_password: false,
-        roles: vec![b"caf\xe9".into()],
-        ..Default::default()
-    };
+    let mut ann = User::default();
+    ann.password = b"hash".to_vec();
+    ann.roles = vec![b"caf\xe9".into()];
     auth.users.insert_mut(b"ren\xe9".into(), ann);
     auth.roles.insert_mut(b"caf\xe9".into(), Default::default());
     let metadata = SnapshotMetadata {

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
+use engine::auth::permission::{Access, Permission};
+use engine::auth::{AuthRequest, Principal, ROOT};
+use engine::mvcc::index::table::Table;
+use engine::mvcc::rows::RowKey;
+use engine::request::{Compare, CompareResult, CompareTarget, Op as TxnOp, Txn};
+use engine::salvage::{LossReport, PLACEHOLDER};
+use engine::wire::KeyValue;
 use storage::disk::BLOCK_SIZE;
 
 use super::*;
-use crate::auth::permission::{Access, Permission};
-use crate::auth::{AuthRequest, Principal, ROOT};
-use crate::mvcc::index::table::Table;
-use crate::mvcc::rows::RowKey;
-use crate::request::{Compare, CompareResult, CompareTarget, Op as TxnOp, Txn};
-use crate::salvage::{LossReport, PLACEHOLDER};
-use crate::wire::KeyValue;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -36,7 +36,7 @@ impl Snapshot {
         RestorePlan::new(&database, 0).unwrap();
         let bucket = |name| {
             let mut rows = Rows::new();
-            let add = |key: &[u8], value: &[u8]| -> Result<(), crate::snapshot::bbolt::read::Error> {
+            let add = |key: &[u8], value: &[u8]| -> Result<(), crate::snapshot_file::read::Error> {
                 rows.insert(key.to_vec(), value.to_vec());
                 Ok(())
             };
@@ -271,7 +271,7 @@ fn salvaged_compacted_store_differs_only_in_the_listed_keys() {
 
 /// Starts the member as the server does after a read has found damage. Returns `None` if it refuses to start.
 fn repair(mut disk: MemDisk, verifies: bool) -> Option<Member> {
-    crate::quarantine::begin(&mut disk, "a read failed").unwrap();
+    engine::quarantine::begin(&mut disk, "a read failed").unwrap();
     let config = Config { has_served: true, ..config() };
     let opened = open::open_or_repair(config, &mut disk, None, 9 << 40, start_time());
     assert!(opened.as_ref().map_or_else(open::Error::is_damage, |opened| opened.was_repaired));
@@ -350,7 +350,7 @@ fn repair_survives_a_crash_at_every_operation() {
     let mut member = member.checkpoint_twice(5);
     let (hash, mut disk) = (member.hash(), member.disk);
     flip_history(&mut disk, 1);
-    crate::quarantine::begin(&mut disk, "a read failed").unwrap();
+    engine::quarantine::begin(&mut disk, "a read failed").unwrap();
     let open = |disk: &mut dyn Disk, nonce: u64| {
         open::open_or_repair(Config { has_served: true, ..config() }, disk, None, nonce << 40, start_time())
             .map(drop)
@@ -567,7 +567,7 @@ impl Member {
     /// Stops the member and erases its previous checkpoint, so that nothing but the WAL overlaps the history.
     fn stop_with_one_checkpoint(self) -> MemDisk {
         let mut disk = self.stop();
-        let (newest, _) = crate::salvage::newest_checkpoint(&mut disk).unwrap().unwrap();
+        let (newest, _) = engine::salvage::newest_checkpoint(&mut disk).unwrap().unwrap();
         zero_block(&mut disk, FileName::Index, 1 - newest.0 as usize);
         disk
     }
@@ -659,7 +659,7 @@ fn only_voter_is_repaired_from_its_previous_checkpoint_or_its_whole_wal() {
         member.put(b"a", 1);
         let hash = member.hash();
         let mut disk = if is_restored { member.stop() } else { member.stop_with_one_checkpoint() };
-        let (_, newest) = crate::salvage::newest_checkpoint(&mut disk).unwrap().unwrap();
+        let (_, newest) = engine::salvage::newest_checkpoint(&mut disk).unwrap().unwrap();
         let root_offset = storage::pager::layout::offset_of(newest.root.page);
         zero_block(&mut disk, FileName::Index, root_offset as usize / BLOCK_SIZE);
         let mut member = repair(disk, true).unwrap_or_else(|| panic!("restored: {is_restored}"));

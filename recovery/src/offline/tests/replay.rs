@@ -1,16 +1,17 @@
 //! Tests that the writes after the checkpoint keep their results although the users or parts of the WAL are lost.
 
+use engine::auth::{AuthRequest, Principal, ROOT};
+use engine::mvcc::index::table::Table;
+use engine::request::{
+    Alarm, AlarmAction, AlarmKind, Compare, CompareResult, CompareTarget, Op as TxnOp, Txn,
+};
+use engine::salvage::{LossReport, newest_checkpoint};
+use engine::wire::KeyValue;
+
 use super::salvage::{
     Snapshot, create, flip_history, key, member_with_users, restored_member, salvage, zero_block,
 };
 use super::*;
-use crate::auth::{AuthRequest, Principal, ROOT};
-use crate::mvcc::index::table::Table;
-use crate::request::{
-    Alarm, AlarmAction, AlarmKind, Compare, CompareResult, CompareTarget, Op as TxnOp, Txn,
-};
-use crate::salvage::{LossReport, newest_checkpoint};
-use crate::wire::KeyValue;
 
 fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Put<'a> {
     Put { key, value, ..Put::default() }
@@ -280,7 +281,7 @@ fn start_with_a_damaged_wal_keeps_the_history_after_the_checkpoint() {
 #[test]
 fn history_after_the_checkpoint_is_deleted_only_if_the_wal_is_intact() {
     let mut config = config();
-    config.initial_members.push(crate::types::Member { id: MemberId(2), ..Default::default() });
+    config.initial_members.push(engine::types::Member { id: MemberId(2), ..Default::default() });
     for has_lost_data in [false, true] {
         let mut disk = MemDisk::new();
         disk.put(FileName::History(3), vec![1; 4096]);

@@ -4,29 +4,33 @@
 //! the history after the checkpoint decides, as far as it reaches: a request that it does not show had no effect,
 //! and a transaction whose entry is lost is copied from it. `docs/internals/salvage.md` describes the design.
 
+mod changes;
+pub(crate) mod salvaged;
+mod unchecked;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine::apply::authorize::AuthorizeTask;
+use engine::auth::{Auth, Principal, ROOT};
+use engine::command::Command;
+use engine::mvcc::index::table::Table;
+use engine::progress::{OnProgress, StageProgress};
+use engine::replica::{Fatal, WritableStore};
+use engine::request::{Put, Write};
+use engine::salvage::{self, AuthRemains, Effects, LaterWrites, LogRemains, LossReport, Version};
+use engine::types::{LeaseId, Revision};
 use storage::sched::Budget;
 use storage::wal::{Entry, EntryId};
 
-use super::changes::KeyChanges;
-use super::store::OfflineStore;
-use super::unchecked::UncheckedRequests;
-use crate::apply::authorize::AuthorizeTask;
-use crate::auth::{Auth, Principal, ROOT};
-use crate::command::Command;
-use crate::mvcc::index::table::Table;
-use crate::progress::{OnProgress, StageProgress};
-use crate::replica::{Fatal, WritableStore};
-use crate::request::{Put, Write};
-use crate::salvage::{self, AuthRemains, Effects, LaterWrites, LogRemains, LossReport, Version};
-use crate::types::{LeaseId, Revision};
+use crate::offline::store::OfflineStore;
+use changes::KeyChanges;
+use unchecked::UncheckedRequests;
 
 /// The tables that decide whether a request is admitted, and that only the WAL can bring up to date.
 const ADMISSION_TABLES: [Table; 3] = [Table::Auth, Table::Alarm, Table::Lease];
 
 /// The result of [`replay`].
-pub(super) struct Replayed {
+pub(crate) struct Replayed {
     /// The last entry that was applied.
     pub last: EntryId,
     /// The number of entries that were applied.
@@ -41,7 +45,7 @@ pub(super) struct Replayed {
 
 /// Applies `log` and what it can of `later` to `member`, publishes the result, and adds to `loss`. `auth` is `None`
 /// if the users and roles of the store are intact.
-pub(super) fn replay(
+pub(crate) fn replay(
     member: &mut OfflineStore<'_>,
     log: LogRemains,
     mut later: LaterWrites,

@@ -13,6 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Instant;
 
+use engine::checkpoint_meta::{self, CheckpointMeta};
+use engine::lease::record as lease;
+use engine::membership::change::MemberProposal;
+use engine::mvcc::history::chunk::ActiveChunk;
+use engine::mvcc::history::directory::ChunkInfo;
+use engine::mvcc::history::record::Record;
+use engine::mvcc::history::{HistoryError, HistoryMark, run};
+use engine::mvcc::index::check::TreeCheck;
+use engine::mvcc::index::entry::KeyEntry;
+use engine::mvcc::index::table::Table;
+use engine::mvcc::index::{self, IndexView, Root};
+use engine::progress::{OnProgress, StageProgress};
+use engine::replica::{Config, open};
+use engine::snapshot::transfer::install;
+use engine::types::LeaseId;
+use engine::{command, quarantine};
 use raft::ConfChange;
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{self, Disk, DiskError, FileName};
@@ -24,23 +40,6 @@ use storage::wal::{self, Entry, EntryId};
 
 use super::pages::PageCache;
 use super::versions::{Contradiction, VersionChecker};
-use crate::checkpoint_meta::{self, CheckpointMeta};
-use crate::command;
-use crate::lease::record as lease;
-use crate::membership::change::MemberProposal;
-use crate::mvcc::history::chunk::ActiveChunk;
-use crate::mvcc::history::directory::ChunkInfo;
-use crate::mvcc::history::record::Record;
-use crate::mvcc::history::{HistoryError, HistoryMark, run};
-use crate::mvcc::index::check::TreeCheck;
-use crate::mvcc::index::entry::KeyEntry;
-use crate::mvcc::index::table::Table;
-use crate::mvcc::index::{self, IndexView, Root};
-use crate::progress::{OnProgress, StageProgress};
-use crate::quarantine;
-use crate::replica::{Config, open};
-use crate::snapshot::transfer::install;
-use crate::types::LeaseId;
 
 /// Maximum number of problems that are listed for one file. Further ones are only counted.
 const PROBLEMS_PER_FILE_MAX: usize = 20;

@@ -2,6 +2,19 @@
 
 use std::io;
 
+use engine::apply::ApplyTask;
+use engine::auth::Principal;
+use engine::checkpoint_meta;
+use engine::command::{self, Command};
+use engine::mvcc::CacheMiss;
+use engine::mvcc::index::IndexView;
+use engine::mvcc::index::entry::KeyEntry;
+use engine::mvcc::range::Progress;
+use engine::mvcc::view::View;
+use engine::progress::{OnProgress, StageProgress};
+use engine::replica::{Fatal, WritableStore};
+use engine::snapshot::bbolt::image::Image;
+use engine::types::LeaseId;
 use storage::disk::Disk;
 use storage::disk::overlay::OverlayDisk;
 use storage::pager::page::{Miss, Page, PageNo, ReadPages};
@@ -11,25 +24,12 @@ use storage::wal::Entry;
 
 use super::export::ExportError;
 use super::pages::PageCache;
-use crate::apply::ApplyTask;
-use crate::auth::Principal;
-use crate::checkpoint_meta;
-use crate::command::{self, Command};
-use crate::mvcc::CacheMiss;
-use crate::mvcc::index::IndexView;
-use crate::mvcc::index::entry::KeyEntry;
-use crate::mvcc::range::Progress;
-use crate::mvcc::view::View;
-use crate::progress::{OnProgress, StageProgress};
-use crate::replica::{Fatal, WritableStore};
-use crate::snapshot::bbolt::image::Image;
-use crate::types::LeaseId;
 
 /// The number of bytes that are collected for one write to the output.
 const WRITE_BYTES: usize = 1 << 20;
 
 /// A store whose cache misses are resolved with blocking reads.
-pub(super) struct OfflineStore<'a> {
+pub(crate) struct OfflineStore<'a> {
     pub store: WritableStore,
     disk: OverlayDisk<'a>,
     loader: pager::Loader,
@@ -46,12 +46,12 @@ impl ReadPages for LayeredPages<'_> {
 
 impl<'a> OfflineStore<'a> {
     /// Wraps `store`, whose files are on `disk`.
-    pub(super) fn new(store: WritableStore, disk: OverlayDisk<'a>) -> OfflineStore<'a> {
+    pub(crate) fn new(store: WritableStore, disk: OverlayDisk<'a>) -> OfflineStore<'a> {
         OfflineStore { store, disk, loader: pager::Loader::new() }
     }
 
     /// Applies `entry`, unless it changes the membership.
-    pub(super) fn apply(&mut self, entry: Entry) -> Result<(), Fatal> {
+    pub(crate) fn apply(&mut self, entry: Entry) -> Result<(), Fatal> {
         if entry.kind != checkpoint_meta::NORMAL || entry.data.is_empty() {
             return Ok(());
         }
@@ -62,25 +62,25 @@ impl<'a> OfflineStore<'a> {
     }
 
     /// Applies `command`, which is in `entry`, without checking any permission.
-    pub(super) fn apply_permitted(&mut self, entry: &Entry, command: &Command<'_>) -> Result<(), Fatal> {
+    pub(crate) fn apply_permitted(&mut self, entry: &Entry, command: &Command<'_>) -> Result<(), Fatal> {
         let mut data = Vec::new();
         command::encode(&mut data, command.id, Principal::Member, &command.write);
         self.apply(Entry { data: data.into(), ..*entry })
     }
 
     /// Ends a transaction that was written directly to the store.
-    pub(super) fn end_transaction(&mut self) -> Result<(), Fatal> {
+    pub(crate) fn end_transaction(&mut self) -> Result<(), Fatal> {
         self.store.end_transaction();
         self.run_history_io()
     }
 
     /// Returns the entry of `key`, if the key exists.
-    pub(super) fn live_entry(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, Fatal> {
+    pub(crate) fn live_entry(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, Fatal> {
         self.retry(|store| Ok(store.building().index.get(key)?.filter(KeyEntry::is_live)))
     }
 
     /// Returns the value of a version that has been current since the store was opened.
-    pub(super) fn value(&mut self, entry: &KeyEntry) -> Result<Vec<u8>, Fatal> {
+    pub(crate) fn value(&mut self, entry: &KeyEntry) -> Result<Vec<u8>, Fatal> {
         self.retry(|store| {
             let record = store.history().records().record(entry.seq)?;
             let missing = || CacheMiss::Corrupt(format!("the history lacks record {}", entry.seq));
@@ -89,12 +89,12 @@ impl<'a> OfflineStore<'a> {
     }
 
     /// Returns whether a key can be attached to `id`, which may be [`LeaseId::NONE`].
-    pub(super) fn has_lease(&mut self, id: LeaseId) -> Result<bool, Fatal> {
+    pub(crate) fn has_lease(&mut self, id: LeaseId) -> Result<bool, Fatal> {
         Ok(id == LeaseId::NONE || self.retry(|store| store.building().lease(id))?.is_some())
     }
 
     /// Calls `step` until it is done.
-    pub(super) fn run<T>(
+    pub(crate) fn run<T>(
         &mut self,
         mut step: impl FnMut(&mut WritableStore) -> Result<Progress<T>, CacheMiss>,
     ) -> Result<T, Fatal> {
@@ -106,7 +106,7 @@ impl<'a> OfflineStore<'a> {
     }
 
     /// Calls `step` until it has no cache miss.
-    pub(super) fn retry<T>(
+    pub(crate) fn retry<T>(
         &mut self,
         mut step: impl FnMut(&mut WritableStore) -> Result<T, CacheMiss>,
     ) -> Result<T, Fatal> {
@@ -172,7 +172,7 @@ impl<'a> OfflineStore<'a> {
 
     /// Writes `image` and its digest to `out`, if there is one, and returns the number of bytes written. Everything that the
     /// image needs is read once before the first write, so damage leaves `out` untouched.
-    pub(super) fn write_image(
+    pub(crate) fn write_image(
         &mut self,
         mut image: Image,
         out: &mut Option<&mut dyn io::Write>,
@@ -190,7 +190,7 @@ impl<'a> OfflineStore<'a> {
     }
 
     /// Makes the first pass over `image`, after which its length is known.
-    pub(super) fn count_pages(
+    pub(crate) fn count_pages(
         &mut self,
         image: &mut Image,
         cache: &mut PageCache,
@@ -204,7 +204,7 @@ impl<'a> OfflineStore<'a> {
     }
 
     /// Makes the second pass over `image`, which writes its pages to `out`.
-    pub(super) fn write_pages(
+    pub(crate) fn write_pages(
         &mut self,
         image: &mut Image,
         cache: &mut PageCache,

@@ -14,20 +14,20 @@ const PAGES_MAX: usize = 4096;
 
 /// Verified pages of the index file.
 #[derive(Default)]
-pub(super) struct PageCache {
+pub(crate) struct PageCache {
     pages: BTreeMap<PageNo, Box<Page>>,
 }
 
 impl PageCache {
     /// Reads and verifies page `no`.
-    pub(super) fn load(&mut self, disk: &mut dyn Disk, no: PageNo) -> Result<(), PagerError> {
+    pub(crate) fn load(&mut self, disk: &mut dyn Disk, no: PageNo) -> Result<(), PagerError> {
         self.pages.insert(no, pager::read_verified_page(disk, no)?);
         Ok(())
     }
 
     /// Empties the cache if it is full. Call this only after making progress, because a single step may need
     /// more pages than the limit.
-    pub(super) fn trim(&mut self) {
+    pub(crate) fn trim(&mut self) {
         if self.pages.len() > PAGES_MAX {
             self.pages.clear();
         }
