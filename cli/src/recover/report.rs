@@ -137,11 +137,10 @@ pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>, received: 
 fn reason(rule: Rule) -> &'static str {
     match rule {
         Rule::LostKeys => "has lost more keys than another source of the same revision",
-        Rule::OlderLog => "has an older log than another member",
-        Rule::DamagedCopy => "is damaged, and an intact member has the same log",
+        Rule::OlderLog => "has an older log than another source",
+        Rule::DamagedCopy => "is damaged, and an intact source has the same log",
         Rule::Unconfirmed => "seems to have been cut off, so the cluster may have replaced its last writes",
         Rule::LowerRevision => "has a lower revision",
-        Rule::EarlierEntry => "has the same revision, but an earlier last entry",
         Rule::Damaged => "has the same revision, but is damaged",
         Rule::MoreDamaged => "has the same revision, but has lost more keys",
         Rule::NotAMember => "has the same revision, but a member has the exact leases and users",

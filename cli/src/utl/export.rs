@@ -1,6 +1,6 @@
 //! `kontiki utl snapshot export`: writes an etcd snapshot file from a stopped member.
 //!
-//! The snapshot is generated and judged by [`export_member`]. This module writes it as a [`NewFile`], together
+//! The snapshot is generated and described by [`export_member`]. This module writes it as a [`NewFile`], together
 //! with the list of what it lacks.
 
 use std::fs::File;

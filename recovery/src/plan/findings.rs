@@ -46,4 +46,9 @@ impl Findings {
     pub(super) fn highest_revision(&self) -> i64 {
         self.sources.iter().map(|source| source.contents.revision).fold(self.backup_revision, i64::max)
     }
+
+    /// Returns the highest revision of the data that earlier recoveries have set aside, or 0.
+    pub(super) fn set_aside_revision(&self) -> i64 {
+        self.set_aside.iter().flat_map(|(_, earlier)| earlier).map(|data| data.revision).fold(0, i64::max)
+    }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::findings::{EarlierData, Findings, Unreadable};
 use super::founding::{Founding, founding_name};
+use super::history::may_differ;
 use super::members::Membership;
 use super::rank::{self, Choice, Rule};
 use crate::source::Source;
@@ -24,6 +25,13 @@ pub enum Loss<'a> {
         /// Its newest source.
         newest: &'a Source,
     },
+    /// The chosen source does not record its founding, so it may not have the writes of the one that it was compared with.
+    AssumedFounding {
+        /// The name of that founding.
+        name: String,
+        /// The chosen source.
+        chosen: &'a Source,
+    },
     /// A backup has seen this revision, which no source has.
     SeenByBackup(i64),
     /// The host of the member with this name has data from before an earlier recovery.
@@ -36,6 +44,13 @@ pub enum Loss<'a> {
     Refounded(&'a Source),
     /// The log of this source is incomplete or has diverged.
     OtherWrites(&'a Source),
+    /// The chosen source may have writes that were never committed, in place of those of another source.
+    MayDiffer {
+        /// The source that may have the committed writes.
+        other: &'a Source,
+        /// The chosen source.
+        chosen: &'a Source,
+    },
 }
 
 impl fmt::Display for Loss<'_> {
@@ -53,6 +68,11 @@ impl fmt::Display for Loss<'_> {
                 let noun = if keys == 1 { "key" } else { "keys" };
                 write!(f, "The writes of founding {name}, which has {keys} {noun} at revision {revision}.")
             }
+            Loss::AssumedFounding { name, chosen } => write!(
+                f,
+                "Unknown: {} does not record its founding. If it is from another, all writes of founding {name} are lost.",
+                chosen.name
+            ),
             Loss::SeenByBackup(revision) => {
                 write!(f, "Later writes, of which a backup has seen revision {revision}.")
             }
@@ -72,6 +92,12 @@ impl fmt::Display for Loss<'_> {
             Loss::OtherWrites(Source { name, .. }) => write!(
                 f,
                 "Unknown: {name} may have had other writes, because its log is incomplete or has diverged."
+            ),
+            Loss::MayDiffer { other, chosen } => write!(
+                f,
+                "Unknown: {} may have other writes at the same revisions, if {} has the data of a member that was cut \
+                 off from the others while clients wrote to it.",
+                other.name, chosen.name
             ),
         }
     }
@@ -94,7 +120,8 @@ pub(super) fn list<'a>(
             losses.push(Loss::LaterEntries(other));
         }
     }
-    for other in foundings.iter().filter(|other| !other.contains(choice.source)) {
+    // A source that does not record its founding is in several, but has the writes of only one.
+    for other in foundings.iter().filter(|other| other.cluster != choice.founding.cluster) {
         losses.push(Loss::OtherFounding { name: other.name(), newest: rank::newest(other.own_sources()).0 });
     }
     if findings.sources.iter().all(|source| source.contents.revision < findings.backup_revision) {
@@ -110,6 +137,9 @@ pub(super) fn list<'a>(
         );
     }
 
+    if founding.is_none() && choice.founding.cluster != chosen.cluster() {
+        losses.push(Loss::AssumedFounding { name: choice.founding.name(), chosen: choice.source });
+    }
     losses.extend(membership.without_summary.iter().cloned().map(Loss::NoSummary));
     losses.extend(findings.unreadable.iter().map(Loss::Unreadable));
     for other in findings.sources.iter().filter(|other| other.name != choice.source.name) {
@@ -122,6 +152,8 @@ pub(super) fn list<'a>(
             }
         } else if other.contents.may_have_other_writes {
             losses.push(Loss::OtherWrites(other));
+        } else if may_differ(other, choice.source, &choice.founding.sources) {
+            losses.push(Loss::MayDiffer { other, chosen: choice.source });
         }
     }
     losses

@@ -7,7 +7,8 @@
 //! | Module | Decision |
 //! |---|---|
 //! | `founding` | Which sources can hold the same history, and can therefore be compared. |
-//! | `rank` | Which of those is the newest. |
+//! | `history` | How far each of those is known to have the committed writes. |
+//! | `rank` | Which of them is the newest. |
 //! | `members` | Which members the new cluster has. |
 //! | `revision` | At which revision it starts. |
 //! | `losses` | What the operator must accept to lose. |
@@ -20,6 +21,7 @@
 
 mod findings;
 mod founding;
+mod history;
 mod losses;
 mod members;
 mod rank;
@@ -120,7 +122,7 @@ pub fn propose<'a>(findings: &'a Findings, options: &PlanOptions<'_>) -> Result<
 
     let chosen = &choice.source.contents;
     let known_revision = findings.highest_revision();
-    let mut seen_revision = known_revision.max(options.replaced_revision);
+    let mut seen_revision = known_revision.max(findings.set_aside_revision()).max(options.replaced_revision);
     seeded!(BumpFromChosenSource, seen_revision = chosen.revision);
     let plan = Plan {
         source: choice.source.name.clone(),

@@ -6,7 +6,8 @@
 use storage::seeded;
 
 use super::founding::Founding;
-use crate::source::{LastEntry, Source, SourceKind};
+use super::history::{complete_revision, last_entry};
+use crate::source::{Source, SourceKind};
 
 /// The limits that the operator has set on the choice.
 #[derive(Clone, Copy, Debug, Default)]
@@ -140,18 +141,17 @@ pub enum Rule {
     /// Two sources have the same writes to keys, and one has lost fewer of them. This comes before the comparison of
     /// the logs, because every election adds an entry, and members that are stopped one by one hold elections.
     LostKeys,
-    /// Of two members, the one with the later last entry has every committed entry of the other, as in an election
-    /// (Raft thesis, section 3.6.1). Their revisions say nothing, because uncommitted entries raise them too.
+    /// Of two sources, the one with the later last entry has every committed entry of the other, as in an election
+    /// (Raft thesis, section 3.6.1). Their revisions say nothing, because uncommitted entries raise them too. That is
+    /// also true of a snapshot file, which may be the export of a member that was cut off.
     OlderLog,
-    /// Two members with the same last entry have received the same writes, so the intact one is better.
+    /// Two sources with the same last entry have received the same writes, so the intact one is better.
     DamagedCopy,
     /// A member that was cut off has logged writes that the majority may have replaced. A source whose revision lies
     /// among those writes shows that the cluster has gone on without this member.
     Unconfirmed,
     /// Of two sources on the same history, the one with the higher revision has all writes of the other.
     LowerRevision,
-    /// The later entry may have changed leases or users, which does not raise the revision.
-    EarlierEntry,
     /// Of two sources that are equally new, an intact one is better than a damaged one.
     Damaged,
     /// Of two sources that are equally new, the one with more keys, and then with fewer doubtful ones, is better.
@@ -163,13 +163,12 @@ pub enum Rule {
 }
 
 impl Rule {
-    pub(super) const ORDER: [Rule; 9] = [
+    pub(super) const ORDER: [Rule; 8] = [
         Rule::LostKeys,
         Rule::OlderLog,
         Rule::DamagedCopy,
         Rule::Unconfirmed,
         Rule::LowerRevision,
-        Rule::EarlierEntry,
         Rule::Damaged,
         Rule::MoreDamaged,
         Rule::NotAMember,
@@ -178,7 +177,6 @@ impl Rule {
     /// Returns whether this rule rejects `source` in favour of `rival`. `all` are the sources that are being compared.
     fn prefers(self, rival: &Source, source: &Source, all: &[&Source]) -> bool {
         let (theirs, ours) = (&rival.contents, &source.contents);
-        let are_members = rival.is_member() && source.is_member();
         let entries = last_entry(rival).zip(last_entry(source));
         let has_later_entry = entries.is_some_and(|(theirs, ours)| theirs > ours);
         let has_same_entry = entries.is_some_and(|(theirs, ours)| theirs == ours);
@@ -187,7 +185,7 @@ impl Rule {
             Rule::LostKeys => {
                 let has_lost_less = theirs.damaged_keys < ours.damaged_keys && theirs.keys >= ours.keys;
                 let is_same_term = entries.is_some_and(|(theirs, ours)| theirs.term == ours.term);
-                let is_same_history = is_same_term || confirmed_revision(rival, all) >= theirs.revision;
+                let is_same_history = is_same_term || complete_revision(rival, all) >= theirs.revision;
                 theirs.revision == ours.revision
                     && is_same_history
                     && has_lost_less
@@ -196,37 +194,20 @@ impl Rule {
             Rule::OlderLog => {
                 // A damaged store that ends before a committed revision has lost what its log promises.
                 let has_committed_writes = theirs.is_intact() || theirs.revision >= ours.confirmed_revision;
-                are_members && has_later_entry && has_committed_writes
+                has_later_entry && has_committed_writes
             }
-            Rule::DamagedCopy => are_members && has_same_entry && is_more_intact,
+            Rule::DamagedCopy => has_same_entry && is_more_intact,
             Rule::Unconfirmed => {
                 let is_in_own_log = entries.is_some() && !has_later_entry;
                 !is_in_own_log
-                    && confirmed_revision(source, all) < theirs.revision
+                    && complete_revision(source, all) < theirs.revision
                     && theirs.revision < ours.revision
             }
             Rule::LowerRevision => theirs.revision > ours.revision,
-            Rule::EarlierEntry => has_later_entry,
             Rule::Damaged => is_more_intact,
             Rule::MoreDamaged => (theirs.keys, ours.damaged_keys) > (ours.keys, theirs.damaged_keys),
             Rule::NotAMember => rival.is_member() && !source.is_member(),
             Rule::Equal => false,
         }
     }
-}
-
-/// Returns the last entry of `source`, if it is known in which founding's log that entry is.
-fn last_entry(source: &Source) -> Option<LastEntry> {
-    source.contents.last_entry.filter(|_| source.contents.founding_id.is_some())
-}
-
-/// Returns the revision up to which the writes of `source` are known to be committed. A log has every entry that a
-/// member with an older log knows to be committed.
-fn confirmed_revision(source: &Source, all: &[&Source]) -> i64 {
-    let is_older_member = |other: &&&Source| {
-        other.is_member()
-            && last_entry(other).zip(last_entry(source)).is_some_and(|(theirs, ours)| theirs <= ours)
-    };
-    let confirmed = all.iter().filter(is_older_member).map(|other| other.contents.confirmed_revision);
-    confirmed.fold(source.contents.confirmed_revision, i64::max)
 }

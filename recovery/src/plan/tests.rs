@@ -3,8 +3,8 @@
 
 use super::rank::{self, Limits, RankError, Rule};
 use super::{
-    EarlierData, Findings, MembersError, PlanOptions, Unreadable, foundings, member_names, members, propose,
-    safe_revision,
+    EarlierData, Findings, Loss, MembersError, PlanOptions, Unreadable, foundings, member_names, members,
+    propose, safe_revision,
 };
 use crate::source::{Contents, LastEntry, Member, Source, SourceKind};
 
@@ -97,11 +97,10 @@ fn choose(sources: &[Source], limits: Limits<'_>) -> Result<String, RankError> {
     rank::choose(&foundings(sources), limits).map(|choice| choice.source.name.clone())
 }
 
-#[test]
-fn newest_source_of_a_founding_wins_in_any_order() {
+/// Returns cases of the ranking. Each has the winner first, and gives the rules by which the others lose.
+fn ranking_cases() -> Vec<(&'static str, Vec<Source>, &'static [Rule])> {
     use Rule::*;
-    // Each case has the winner first, and gives the rules by which the others lose.
-    let cases: Vec<(&str, Vec<Source>, &[Rule])> = vec![
+    vec![
         ("single member", vec![member("m1", 2, 9, 5).damaged(1)], &[]),
         (
             "the term comes before the index",
@@ -128,7 +127,7 @@ fn newest_source_of_a_founding_wins_in_any_order() {
         (
             "a newer snapshot file",
             vec![file(40).at(2, 45), backup(30), member("m1", 2, 25, 20)],
-            &[LowerRevision; 2],
+            &[LowerRevision, OlderLog],
         ),
         (
             "a snapshot of etcd counts",
@@ -155,11 +154,7 @@ fn newest_source_of_a_founding_wins_in_any_order() {
             vec![backup(30), member("m1", 3, 25, 20), member("m2", 2, 60, 51)],
             &[LowerRevision, OlderLog],
         ),
-        (
-            "equal revisions: the later entry",
-            vec![file(20).at(2, 26), member("m1", 2, 25, 20)],
-            &[EarlierEntry],
-        ),
+        ("equal revisions: the later entry", vec![file(20).at(2, 26), member("m1", 2, 25, 20)], &[OlderLog]),
         ("equal revisions: the intact member", vec![member("m1", 2, 25, 20), backup(20)], &[NotAMember]),
         ("equal revisions: no damage", vec![backup(20), member("m1", 2, 25, 20).damaged(0)], &[Damaged]),
         (
@@ -170,7 +165,7 @@ fn newest_source_of_a_founding_wins_in_any_order() {
         (
             "cut off: a snapshot of a later term",
             vec![file(30).at(3, 40), member("m1", 2, 60, 51).confirmed(11)],
-            &[Unconfirmed],
+            &[OlderLog],
         ),
         (
             "cut off: no source beyond it",
@@ -180,11 +175,11 @@ fn newest_source_of_a_founding_wins_in_any_order() {
         (
             "not cut off: the snapshot is from the same log",
             vec![member("m1", 2, 60, 51).confirmed(11), file(30).at(2, 39)],
-            &[LowerRevision],
+            &[OlderLog],
         ),
         (
             "not cut off: another member confirms the writes",
-            vec![member("m1", 2, 60, 51).confirmed(11), member("m2", 2, 55, 46), backup(30)],
+            vec![member("m1", 2, 60, 51).confirmed(11), member("m4", 2, 55, 46), backup(30)],
             &[OlderLog, LowerRevision],
         ),
         (
@@ -227,8 +222,39 @@ fn newest_source_of_a_founding_wins_in_any_order() {
             ],
             &[OlderLog; 4],
         ),
-    ];
-    for (case, sources, rules) in cases {
+        (
+            "the export of a member that was cut off does not win by its revision",
+            vec![member("m1", 3, 25, 20), file(51).at(2, 60)],
+            &[OlderLog],
+        ),
+        (
+            "not cut off: a majority has no later log",
+            vec![member("m1", 2, 60, 51).confirmed(11), member("m2", 2, 15, 10), backup(30)],
+            &[OlderLog, LowerRevision],
+        ),
+        (
+            "equal revisions: of two damaged members, the one with more keys",
+            vec![without_wal("m1", 40).damaged(1).unlisted(), without_wal("m2", 40).damaged(2).unlisted()],
+            &[MoreDamaged],
+        ),
+    ]
+}
+
+#[test]
+fn each_rule_decides_some_case() {
+    for rule in Rule::ORDER {
+        let others: Vec<Rule> = Rule::ORDER.into_iter().filter(|other| *other != rule).collect();
+        // The winner is put last, so that it does not win as the first of equal sources.
+        let is_needed = ranking_cases().iter().any(|(_, sources, _)| {
+            rank::newest_by(&others, sources.iter().rev().collect()).0.name != sources[0].name
+        });
+        assert!(is_needed, "no case has another winner without {rule:?}");
+    }
+}
+
+#[test]
+fn newest_source_of_a_founding_wins_in_any_order() {
+    for (case, sources, rules) in ranking_cases() {
         assert_eq!(choose(&sources, Limits::default()), Ok(sources[0].name.clone()), "{case}");
         let mut order: Vec<&Source> = sources.iter().rev().collect();
         for _ in 0..sources.len() {
@@ -417,6 +443,60 @@ fn every_loss_is_named() {
         let proposal = propose(&findings, &PlanOptions { limits, ..PlanOptions::default() }).unwrap();
         assert_eq!(proposal.plan.losses, expected);
     }
+}
+
+#[test]
+fn source_that_may_have_other_writes_at_the_same_revisions_is_named() {
+    let survivor = || member("m1", 2, 60, 51).confirmed(40);
+    let cases = [
+        ("the survivor cannot confirm the backup's revision", vec![survivor(), backup(51)], true),
+        ("the survivor confirms it", vec![survivor(), backup(40)], false),
+        ("a majority confirms it", vec![survivor(), backup(51), member("m2", 2, 9, 5)], false),
+        (
+            "a damaged member has no vote",
+            vec![survivor(), backup(51), member("m2", 2, 9, 5).damaged(0)],
+            true,
+        ),
+        ("the file may be an export", vec![file(51).at(2, 60), backup(30)], true),
+        ("a member confirms the file", vec![file(51).at(2, 60), backup(30), member("m1", 2, 40, 30)], false),
+        ("the file has the backup's log", vec![file(51).at(2, 60), backup(30).at(2, 40)], false),
+        ("a backup has only committed writes", vec![backup(51), file(30).at(2, 40)], false),
+    ];
+    for (case, sources, is_named) in cases {
+        let findings = Findings { sources, ..Findings::default() };
+        let proposal = propose(&findings, &PlanOptions::default()).unwrap();
+        assert_eq!(proposal.plan.source, findings.sources[0].name, "{case}");
+        assert_eq!(
+            proposal.losses.iter().any(|loss| matches!(loss, Loss::MayDiffer { .. })),
+            is_named,
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn snapshot_of_etcd_does_not_hide_the_loss_of_a_founding() {
+    let sources = vec![file(40).of(None, None), member("m1", 2, 9, 5), member("m2", 2, 9, 3).founded(OTHER)];
+    let findings = Findings { summarized: hosts("m1 m2 m3"), sources, ..Findings::default() };
+    let limits = Limits { founding: Some("a00000001"), ..Limits::default() };
+    assert_eq!(
+        propose(&findings, &PlanOptions { limits, ..PlanOptions::default() }).unwrap().plan.losses,
+        [
+            "The writes of founding b00000001, which has 2 keys at revision 3.",
+            "Unknown: file does not record its founding. If it is from another, all writes of founding a00000001 are lost.",
+            "Unknown: m2 no longer has this founding's data, and may have had later writes.",
+        ]
+    );
+}
+
+#[test]
+fn new_revision_is_above_that_of_data_set_aside() {
+    let revision = safe_revision(9) + 50;
+    let data = EarlierData { path: "old".into(), founding: None, revision, description: String::new() };
+    let set_aside = vec![("m1".into(), vec![data])];
+    let findings = Findings { sources: vec![file(9)], set_aside, ..Findings::default() };
+    let plan = propose(&findings, &PlanOptions::default()).unwrap().plan;
+    assert_eq!((plan.revision, plan.known_revision), (safe_revision(revision), 9));
 }
 
 #[test]

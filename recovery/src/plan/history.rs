@@ -1,0 +1,55 @@
+//! Infers from the sources of one founding how far each of them follows the committed history.
+//!
+//! A revision alone proves nothing. A member that is cut off keeps logging writes, which raise its revision, while the
+//! majority commits other writes at the same revisions. Only a last entry or a commit index tells the two apart.
+
+use engine::types::Revision;
+
+use crate::source::{LastEntry, Source, SourceKind};
+
+/// Returns the last entry of `source`, if it is known in which founding's log that entry is.
+pub(super) fn last_entry(source: &Source) -> Option<LastEntry> {
+    source.contents.last_entry.filter(|_| source.contents.founding_id.is_some())
+}
+
+/// Returns the revision up to which `source` is taken to have every committed write, given `all` sources.
+///
+/// A snapshot file is taken at its word, because most are saved from a running member, which sends only committed writes.
+pub(super) fn complete_revision(source: &Source, all: &[&Source]) -> i64 {
+    source.contents.confirmed_revision.max(confirmed_by_members(source, all))
+}
+
+/// Returns whether the sources leave open that the writes of `other` are not those that `chosen` has at the same
+/// revisions, and that they were committed instead.
+pub(super) fn may_differ(other: &Source, chosen: &Source, all: &[&Source]) -> bool {
+    // Logs that end in one term are copies of one leader's log, and a later leader has every committed entry.
+    let terms = last_entry(other).zip(last_entry(chosen)).map(|(theirs, ours)| (theirs.term, ours.term));
+    let is_on_same_history = terms.is_some_and(|(theirs, ours)| theirs <= ours);
+    // A file of Kontiki does not say whether it is an export, which has uncommitted writes too.
+    let may_be_export = chosen.kind == SourceKind::Snapshot && chosen.contents.founding_id.is_some();
+    let certain =
+        if may_be_export { confirmed_by_members(chosen, all) } else { complete_revision(chosen, all) };
+    !is_on_same_history && certain < other.contents.revision.min(chosen.contents.revision)
+}
+
+/// Returns the revision up to which the members among `all` show that `source` has every committed write.
+///
+/// A log has every entry that a member with an older log knows to be committed. If a majority has no later log, they would
+/// elect `source`, so it has all committed entries (Raft thesis, section 3.6.1).
+fn confirmed_by_members(source: &Source, all: &[&Source]) -> i64 {
+    let has_no_later_log = |other: &&Source| {
+        other.is_member()
+            && last_entry(other).zip(last_entry(source)).is_some_and(|(theirs, ours)| theirs <= ours)
+    };
+    let older: Vec<&Source> = all.iter().copied().filter(has_no_later_log).collect();
+    // A learner has no vote, but counts towards the size of the cluster, because it may have been promoted since.
+    let members = &source.contents.members;
+    let votes = members.iter().filter(|member| {
+        !member.is_learner
+            && older.iter().any(|other| other.name == member.name && other.contents.is_intact())
+    });
+    if 2 * votes.count() > members.len() {
+        return source.contents.revision;
+    }
+    older.iter().map(|other| other.contents.confirmed_revision).fold(Revision::INITIAL.0, i64::max)
+}
