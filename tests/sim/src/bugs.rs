@@ -73,6 +73,9 @@ const OPERATOR_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::AwaitHashOfLaggingPeer),
     SeededBug::Engine(Bug::ResendOversizedSnapshot),
     SeededBug::Engine(Bug::ExportWithoutSalvage),
+    SeededBug::Engine(Bug::RankRevisionBeforeLog),
+    SeededBug::Engine(Bug::RankAcrossFoundings),
+    SeededBug::Engine(Bug::BumpFromChosenSource),
 ];
 
 /// Bugs in the state machine of the peer connections.

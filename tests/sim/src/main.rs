@@ -339,11 +339,17 @@ fn print_operator_trace(seed: u64) -> bool {
     outcome.map_err(|error| println!("operator {seed}: {error}")).is_ok()
 }
 
-/// Runs a range of operator seeds, and prints the failures and the outcomes of each mistake. Returns whether
-/// all runs passed.
+/// Runs a range of operator seeds, and prints the failures, the outcomes of each mistake, and what the plans
+/// have done. Returns whether all runs passed.
 fn run_operators(seeds: Range<u64>) -> bool {
     let (start, mut episodes, mut failed) = (Instant::now(), Vec::new(), 0);
-    run_all(seeds.clone(), operator::run, |seed, result| {
+    let mut plans = operator::PlanCoverage::default();
+    let run = |seed| {
+        let mut site = operator::Site::new(seed);
+        (operator::run_in(&mut site), site.plans)
+    };
+    run_all(seeds.clone(), run, |seed, (result, coverage)| {
+        plans.add(&coverage);
         match result {
             Ok(passed) => episodes.extend(passed),
             Err(error) => {
@@ -362,6 +368,8 @@ fn run_operators(seeds: Range<u64>) -> bool {
         };
         println!("| {name} | {} | {} |", count(true), count(false));
     }
+    println!("\n| `kontiki recover plan` | times |\n|---|---|");
+    plans.0.iter().for_each(|(what, count)| println!("| {what} | {count} |"));
     println!("sim: ran {} operator seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
     failed == 0
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use engine::membership::attributes::FoundingId;
 use engine::mvcc::hash::KvHash;
 use engine::wire::KeyValue;
+use storage::disk::pcg::Pcg;
 
 /// The number of keys that the workload writes.
 pub(crate) const KEY_COUNT: u8 = 12;
@@ -50,13 +51,15 @@ pub(crate) struct KnownData {
     versions: BTreeMap<i64, Version>,
     /// The hash that was first served at each applied index.
     hashes: BTreeMap<u64, KvHash>,
+    /// The number of voters, once the founding has been seen healthy. It does not change within a founding.
+    pub(super) voters: Option<usize>,
 }
 
 impl KnownData {
     /// Creates the known data of a founding that begins with `contents`.
     pub(super) fn starting_from(contents: &Contents) -> KnownData {
         let versions = contents.versions.clone();
-        KnownData { first_revision: contents.revision, versions, hashes: BTreeMap::new() }
+        KnownData { first_revision: contents.revision, versions, ..KnownData::default() }
     }
 
     /// Returns the highest revision that a client has seen.
@@ -96,6 +99,30 @@ impl KnownData {
         known
     }
 
+    /// Returns the first revision at which `history` has another put than the one that clients have seen.
+    pub(super) fn first_contradiction(&self, history: &BTreeMap<i64, Version>) -> Option<i64> {
+        history.iter().find(|(at, version)| self.is_replaced(**at, **version)).map(|(at, _)| *at)
+    }
+
+    fn is_replaced(&self, at: i64, version: Version) -> bool {
+        self.versions.get(&at).is_some_and(|known| *known != version)
+    }
+
+    /// Returns the known puts that are current in `holder` and that `other` lacks. `history` has the puts of `other`.
+    pub(super) fn missing_writes(
+        &self,
+        holder: &Contents,
+        other: &Contents,
+        history: &BTreeMap<i64, Version>,
+    ) -> Vec<(i64, Version)> {
+        let fork = self.first_contradiction(history).unwrap_or(i64::MAX);
+        let is_missing = |(at, put): &(i64, Version)| {
+            *at >= fork || !other.versions.range(at..).any(|(_, version)| version.key == put.key)
+        };
+        let known = holder.versions.iter().filter(|(at, put)| self.versions.get(at) == Some(put));
+        known.map(|(at, put)| (*at, *put)).filter(is_missing).collect()
+    }
+
     /// Checks that `contents` includes the effect of every known put up to `revision`, and contradicts none.
     pub(crate) fn check(&self, contents: &Contents, revision: i64) -> Result<(), String> {
         for (at, put) in self.versions.range(..=revision) {
@@ -103,8 +130,7 @@ impl KnownData {
                 return Err(format!("the data of its founding has {put:?} at {at}, unlike {contents:?}"));
             }
         }
-        let differs = |(at, version): &(&i64, &Version)| self.versions.get(at).is_some_and(|v| v != *version);
-        match contents.versions.iter().find(differs) {
+        match contents.versions.iter().find(|(at, version)| self.is_replaced(**at, **version)) {
             Some((at, version)) => Err(format!("the data of its founding has no {version:?} at {at}")),
             None => Ok(()),
         }
@@ -116,6 +142,12 @@ impl KnownData {
 pub(super) struct KnownFoundings(BTreeMap<u64, KnownData>);
 
 impl KnownFoundings {
+    /// Returns a random founding of the run. There must be one.
+    pub(super) fn pick(&self, rng: &mut Pcg) -> FoundingId {
+        let id = self.0.keys().nth(rng.below(self.0.len() as u64) as usize);
+        id.copied().and_then(FoundingId::decode).expect("the run has had a founding")
+    }
+
     /// Returns the known data of `founding`. That of a founding that was not seen before begins with the data
     /// of its provisional form, or else with an empty store.
     pub(super) fn of(&mut self, founding: FoundingId) -> &mut KnownData {

@@ -96,7 +96,7 @@ impl Site {
     }
 
     /// Stops `host` and moves away or empties a random one of its files for which `is_eligible` is true.
-    fn move_aside(&mut self, host: usize, is_eligible: fn(FileName) -> bool) {
+    pub(super) fn move_aside(&mut self, host: usize, is_eligible: fn(FileName) -> bool) {
         self.stop(host);
         let directory = &mut self.hosts[host].directory;
         let mut files = directory.disk.list().expect("the disk works");
@@ -107,6 +107,27 @@ impl Site {
         let loss = if self.rng.one_in(4) { FileLoss::Truncated(0) } else { FileLoss::Deleted };
         loss.apply(&mut directory.disk, file);
         self.log(host, format_args!("has {file} set aside: {loss:?}"));
+    }
+
+    /// Stops `host`, and flips a bit or makes a block unreadable in the used part of any of its files.
+    pub(super) fn damage_file(&mut self, host: usize) {
+        self.stop(host);
+        let directory = &mut self.hosts[host].directory;
+        let mut files = directory.disk.list().expect("the disk works");
+        files.retain(|(file, len)| *len > 0 && !matches!(file, FileName::WalSpare(_)));
+        let Some(&(file, _)) = files.get(self.rng.below(files.len().max(1) as u64) as usize) else { return };
+        let content = directory.disk.content(file).expect("the file was just listed");
+        let from = self.rng.below(content.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64 + 1);
+        let offset = from + content[from as usize..].iter().position(|byte| *byte != 0).unwrap_or(0) as u64;
+        directory.may_be_damaged = true;
+        // A flipped bit in the last blocks of the WAL cannot be told from a torn write.
+        if self.rng.one_in(2) || is_in_unprotected_tail(&mut directory.disk, file, offset) {
+            directory.disk.make_unreadable(file, offset);
+            self.log(host, format_args!("cannot read offset {offset} of {file}"));
+        } else {
+            directory.disk.flip_bit(file, offset, self.rng.below(8) as u8);
+            self.log(host, format_args!("has a flipped bit at offset {offset} of {file}"));
+        }
     }
 
     /// Restores `backup` on `hosts` with Kontiki's tool, or with `etcdutl` followed by an import.
@@ -331,28 +352,10 @@ fn fill_disk(site: &mut Site, healthy: Healthy) -> Result<Expectation, String> {
     Ok(Expectation { copies, heals_to: Some(healthy.founding), ..Expectation::default() })
 }
 
-/// Flips a bit or makes a block unreadable, in the used part of any file of some or all members.
+/// Damages one file of some or all members.
 fn damage(site: &mut Site, healthy: Healthy) -> Result<Expectation, String> {
     let (victims, others) = site.pick_victims();
-    for &host in &victims {
-        site.stop(host);
-        let directory = &mut site.hosts[host].directory;
-        let mut files = directory.disk.list().expect("the disk works");
-        files.retain(|(file, len)| *len > 0 && !matches!(file, FileName::WalSpare(_)));
-        let (file, _) = files[site.rng.below(files.len() as u64) as usize];
-        let content = directory.disk.content(file).expect("the file was just listed");
-        let from = site.rng.below(content.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64 + 1);
-        let offset = from + content[from as usize..].iter().position(|byte| *byte != 0).unwrap_or(0) as u64;
-        directory.may_be_damaged = true;
-        // A flipped bit in the last blocks of the WAL cannot be told from a torn write.
-        if site.rng.one_in(2) || is_in_unprotected_tail(&mut directory.disk, file, offset) {
-            directory.disk.make_unreadable(file, offset);
-            site.log(host, format_args!("cannot read offset {offset} of {file}"));
-        } else {
-            directory.disk.flip_bit(file, offset, site.rng.below(8) as u8);
-            site.log(host, format_args!("has a flipped bit at offset {offset} of {file}"));
-        }
-    }
+    victims.iter().for_each(|host| site.damage_file(*host));
     let heals_to = site.is_majority(others.len()).then_some(healthy.founding);
     Ok(Expectation { copies: vec![healthy.copies(&others)], heals_to, reverts_to: None, is_last: true })
 }

@@ -9,17 +9,22 @@
 //! 4. If the cluster cannot heal by itself, the operator takes the documented way out. All members must then
 //!    serve.
 //!
-//! Some runs end with a member that is emptied and founds a second cluster.
+//! Some runs end with a member that is emptied and founds a second cluster. Most end with up to three
+//! *disasters*, in which the whole cluster is lost, and `kontiki recover` must choose among what is left.
 //!
 //! Whenever a member serves, it must have the data of its founding, and the same hash as every other member
 //! of that founding at the same applied index. `known_data` makes these checks, and `site` is the event loop.
 
+mod archive;
+mod disaster;
 pub(crate) mod host;
 pub(crate) mod known_data;
 mod links;
 mod markers;
 mod mistakes;
 pub mod old_copies;
+mod plan_checks;
+mod recover;
 mod site;
 #[cfg(test)]
 mod tests;
@@ -37,10 +42,14 @@ use known_data::Contents;
 pub use markers::MarkerCoverage;
 use mistakes::{Copies, Expectation, Healthy};
 pub use mistakes::{MISTAKES, Mistake};
+pub use plan_checks::PlanCoverage;
 pub use site::Site;
 
 /// The maximum number of episodes in one run.
 const EPISODES_MAX: u64 = 3;
+
+/// The maximum number of disasters at the end of a run.
+const DISASTERS_MAX: u64 = 3;
 
 /// The maximum number of steps with faults after a mistake.
 const FAULT_STEPS_MAX: u64 = 250;
@@ -112,6 +121,9 @@ impl Site {
         if self.members.len() > 1 && self.rng.one_in(4) {
             self.found_second_cluster()?;
         }
+        for _ in 0..self.rng.below(DISASTERS_MAX + 1) {
+            self.run_disaster()?;
+        }
         Ok(())
     }
 
@@ -160,7 +172,7 @@ impl Site {
         if healed.is_none() {
             self.trace.record(format_args!("--- the way out of {}\n", self.describe()));
             let founding = self.take_way_out(expectation)?;
-            self.require_convergence(Some(founding))?;
+            self.require_convergence(founding)?;
         }
         Ok(healed.is_some())
     }
@@ -188,12 +200,12 @@ impl Site {
     }
 
     /// Does what the documentation advises for a cluster that does not serve. Returns the founding that it
-    /// must then serve.
-    fn take_way_out(&mut self, expectation: &Expectation) -> Result<FoundingId, String> {
+    /// must then serve, or `None` if it starts without data.
+    fn take_way_out(&mut self, expectation: &Expectation) -> Result<Option<FoundingId>, String> {
         let members = self.shuffled_members();
         if let Some(founding) = expectation.reverts_to {
             if self.hosts.iter().any(|host| host.directory.is_aside_outdated) {
-                return self.restore_newest_member(founding);
+                return self.recover_without_loss(founding).map(Some);
             }
             for host in members {
                 if self.hosts[host].served_founding().is_none() {
@@ -202,7 +214,7 @@ impl Site {
                     self.hosts[host].directory.put_back();
                 }
             }
-            return Ok(founding);
+            return Ok(Some(founding));
         }
         let is_intact = |host: &&Host| !host.directory.may_be_damaged;
         let intact_foundings = || self.hosts.iter().filter(is_intact).filter(|host| has_leader(host));
@@ -217,7 +229,7 @@ impl Site {
                     self.replace_directory(host, Directory::default(), "is emptied in order to rejoin");
                 }
             }
-            return Ok(founding);
+            return Ok(Some(founding));
         }
         let survivor = members
             .iter()
@@ -227,41 +239,44 @@ impl Site {
             let contents = self.inspect(host)?.expect("the member serves");
             members.iter().for_each(|host| self.stop(*host));
             self.members = vec![host];
-            return self.force(host, &contents);
+            return self.force(host, &contents).map(Some);
         }
-        let holders = expectation.copies.iter().flat_map(|copies| &copies.hosts);
-        let source = if expectation.is_last { Some(&members[0]) } else { holders.into_iter().next() };
-        let backup = self.export(*source.unwrap_or(&members[0]), true)?;
-        if let Some((keys, copies)) = backup.doubtful_keys.as_ref().zip(expectation.copies.first())
-            && expectation.is_last
-        {
-            let checked = backup.check(&self.foundings.of(copies.founding).without(keys), copies.revision);
-            checked.map_err(|message| format!("an export has not listed a loss: {message}"))?;
+        let Some(copies) = expectation.copies.first() else { unreachable!("every mistake leaves copies") };
+        if expectation.is_last {
+            self.check_damaged_export(members[0], copies)?;
         }
-        Ok(self.restore_everywhere(&backup)?.founding)
+        let evidence = self.gather(&members, copies.founding)?;
+        let Some(confirmed) = self.plan(evidence, copies.founding)? else {
+            self.start_afresh();
+            return Ok(None);
+        };
+        self.restore_plan(&confirmed, confirmed.plan.members.len()).map(Some)
     }
 
-    /// Puts the files that were set aside back, and restores the member with the most up-to-date log everywhere. That
-    /// must keep every acknowledged write of `founding`. Returns the new founding.
-    fn restore_newest_member(&mut self, founding: FoundingId) -> Result<FoundingId, String> {
-        let members = self.members.clone();
-        members.iter().for_each(|host| self.stop(*host));
-        let exports = members.iter().filter_map(|host| self.export(*host, true).ok());
-        let (unranked, ranked): (Vec<_>, Vec<_>) = exports.partition(|backup| backup.last_entry.term == 0);
-        // As in `kontiki recover`, an intact store wins against a salvaged one that is equally new.
-        let best = ranked
-            .into_iter()
-            .max_by_key(|backup| (backup.last_entry.term, backup.last_entry.index, !backup.is_salvaged));
-        let newest = unranked
-            .into_iter()
-            .chain(best)
-            .max_by_key(|backup| (backup.contents.revision, !backup.is_salvaged));
-        let newest = newest.ok_or("no member can be exported")?;
+    /// Checks that the damaged member on `host` can be exported, and that the export lists what it lacks of `copies`.
+    fn check_damaged_export(&mut self, host: usize, copies: &Copies) -> Result<(), String> {
+        match self.summarize(host)? {
+            // The damage is in the entry of the first write, which the command reports as the loss of everything.
+            Err(reason) if reason.ends_with("no key can be read") => Ok(()),
+            Err(reason) => Err(format!("host {host} cannot be exported: {reason}")),
+            Ok(backup) => {
+                let Some(keys) = &backup.doubtful_keys else { return Ok(()) };
+                let checked =
+                    backup.check(&self.foundings.of(copies.founding).without(keys), copies.revision);
+                checked.map_err(|message| format!("an export has not listed a loss: {message}"))
+            }
+        }
+    }
+
+    /// Puts the files that were set aside back, and recovers the cluster. That must keep every acknowledged write of
+    /// `founding`. Returns the new founding.
+    fn recover_without_loss(&mut self, founding: FoundingId) -> Result<FoundingId, String> {
+        let evidence = self.gather(&self.members.clone(), founding)?;
+        let confirmed = self.plan(evidence, founding)?.ok_or("no member can be exported")?;
         let known = self.foundings.of(founding);
-        newest
-            .check(known, known.last_revision())
-            .map_err(|loss| format!("the newest member lacks a write: {loss}"))?;
-        Ok(self.restore_everywhere(&newest)?.founding)
+        let checked = confirmed.backup.check(known, known.last_revision());
+        checked.map_err(|loss| format!("the newest member lacks a write: {loss}"))?;
+        self.restore_plan(&confirmed, confirmed.plan.members.len())
     }
 
     /// Lets clients write until some puts have been acknowledged.
@@ -317,6 +332,7 @@ impl Site {
                     "an acknowledged write was lost: revision {seen} is not in {contents:?}"
                 ));
             }
+            self.foundings.of(founding).voters = Some(self.members.len());
             return Ok(Some(Healthy { founding, contents }));
         }
         Ok(None)

@@ -21,10 +21,12 @@ use storage::disk::mem::MemDisk;
 use storage::disk::pcg::Pcg;
 use storage::sched::Policy;
 
+use super::archive::Archive;
 use super::host::{Directory, Host, Process, READ_CALL, id_of, member_of};
 use super::known_data::{Contents, KEY_COUNT, KnownFoundings, Version};
 use super::links::Link;
 use super::markers::{FailedWrites, MarkerCoverage, breaks_rollback};
+use super::plan_checks::PlanCoverage;
 use crate::settings::Settings;
 use crate::trace::Trace;
 
@@ -63,6 +65,9 @@ pub struct Site {
     put_count: u64,
     /// The number of puts that have been acknowledged.
     pub(super) acknowledged_count: u64,
+    pub(super) archive: Archive,
+    /// What the plans of `kontiki recover` have done in this run.
+    pub plans: PlanCoverage,
     markers: MarkerCoverage,
 }
 
@@ -106,6 +111,8 @@ impl Site {
             pending: BTreeMap::new(),
             put_count: 0,
             acknowledged_count: 0,
+            archive: Archive::default(),
+            plans: PlanCoverage::default(),
             markers: MarkerCoverage::default(),
         }
     }

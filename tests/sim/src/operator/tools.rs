@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::rc::Rc;
 
 use engine::checkpoint_meta::IndexedConfState;
 use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
@@ -11,9 +12,10 @@ use engine::replica::markers;
 use engine::types::Member;
 use engine::wire::KeyValue;
 use raft::{ConfState, MemberId};
-use recovery::offline::export::{ExportOptions, export};
+use recovery::offline::export::ExportOptions;
 use recovery::snapshot_file::read::Database;
 use recovery::snapshot_file::restore::{self, RestorePlan, RestoreTarget};
+use recovery::source::{self, MemberExportError, SourceSummary, export_member};
 use storage::disk::Disk;
 use storage::disk::mem::MemDisk;
 use storage::seeded;
@@ -24,17 +26,27 @@ use super::host::{Directory, id_of, member_of};
 use super::known_data::{Contents, KnownData, Version};
 use super::site::Site;
 
-/// A snapshot file.
+/// The name of the list of lost data beside an export.
+const LOSS_LIST: &str = "export.db.lost";
+
+/// A snapshot file that was exported from a member.
+#[derive(Clone)]
 pub(super) struct Backup {
-    file: Vec<u8>,
+    file: Rc<[u8]>,
+    /// The `--bump-revision` with which the file is restored.
+    bump: i64,
+    /// The description of the member that `kontiki recover summarize` gives.
+    pub member: source::Contents,
     /// The last entry that the file includes.
     pub last_entry: EntryId,
     pub contents: Contents,
+    /// All puts that the file has not compacted, by their revisions.
+    pub history: BTreeMap<i64, Version>,
     /// The keys that the export has listed as lost or unconfirmed, or `None` if it has reported a loss of
     /// unknown keys.
     pub doubtful_keys: Option<Vec<u8>>,
-    /// Whether the export had to salvage a damaged index or history.
-    pub is_salvaged: bool,
+    /// Whether the export has left a list of lost data beside the file.
+    has_loss_list: bool,
     /// The number of entries at the end that the export has reported as possibly uncommitted.
     uncommitted_entries: u64,
 }
@@ -47,32 +59,63 @@ impl Backup {
         known.up_to(revision.max(committed)).check(&self.contents, revision)
     }
 
+    /// Returns the founding that the file records.
+    pub(super) fn founding(&self) -> Option<FoundingId> {
+        self.member.cluster()?.founding
+    }
+
+    /// Returns the description that `kontiki recover plan` makes if it is given the file without the member's summary.
+    pub(super) fn describe_as_file(&self) -> Result<source::Contents, String> {
+        let summary = SourceSummary::of_snapshot(&reader(&self.file), self.file.len() as u64);
+        let mut summary = summary.map_err(|error| format!("an exported file cannot be restored: {error}"))?;
+        if self.has_loss_list {
+            summary.add_listed_loss(LOSS_LIST);
+        }
+        with_database(&self.file, |database| {
+            source::Contents::read(database, &summary, &mut |_, _| {}).map_err(|error| error.to_string())
+        })
+    }
+
+    /// Returns the same file, to be restored with `--bump-revision`.
+    pub(super) fn bumped(&self, bump: i64) -> Result<Backup, String> {
+        let mut bumped = Backup { bump, ..self.clone() };
+        bumped.contents.revision = bumped.with_plan(|plan| plan.revision().0)?;
+        Ok(bumped)
+    }
+
     /// Calls `use_plan` with the plan for restoring the file.
     fn with_plan<T>(&self, use_plan: impl FnOnce(&RestorePlan<'_>) -> T) -> Result<T, String> {
         with_database(&self.file, |database| {
-            let plan = RestorePlan::new(database, 0);
+            let plan = RestorePlan::new(database, self.bump);
             Ok(use_plan(&plan.map_err(|error| format!("an exported file cannot be restored: {error}"))?))
         })
     }
 }
 
-fn with_database<T>(file: &[u8], read: impl FnOnce(&Database<'_>) -> Result<T, String>) -> Result<T, String> {
-    let read_at = |buffer: &mut [u8], at: u64| -> io::Result<()> {
+fn reader(file: &[u8]) -> impl Fn(&mut [u8], u64) -> io::Result<()> {
+    |buffer, at| {
         buffer.copy_from_slice(&file[at as usize..][..buffer.len()]);
         Ok(())
-    };
-    read(&Database::open(&read_at, file.len() as u64, true).expect("an exported file can be opened"))
+    }
 }
 
-/// Returns the newest version of each key in a snapshot file.
-fn read_versions(database: &Database<'_>) -> Result<BTreeMap<i64, Version>, String> {
-    let mut newest = BTreeMap::new();
-    for row in database.rows("key").expect("an exported file can be read").values() {
+fn with_database<T>(file: &[u8], read: impl FnOnce(&Database<'_>) -> Result<T, String>) -> Result<T, String> {
+    read(&Database::open(&reader(file), file.len() as u64, true).expect("an exported file can be opened"))
+}
+
+/// Returns the puts in a snapshot file by their revisions: all of them, and the newest of each key that exists.
+fn read_versions(database: &Database<'_>) -> Result<[BTreeMap<i64, Version>; 2], String> {
+    let (mut history, mut newest) = (BTreeMap::new(), BTreeMap::new());
+    let rows = database.rows("key").expect("an exported file can be read");
+    // The row that `--bump-revision` writes is empty.
+    for row in rows.values().filter(|row| !row.is_empty()) {
         let kv = KeyValue::parse(row).ok_or("an exported row is malformed")?;
         // A salvage may delete a key whose value is lost.
-        newest.insert(kv.key.to_vec(), (kv.version > 0).then(|| (kv.mod_revision, Version::of(&kv))));
+        let put = (kv.version > 0).then(|| Version::of(&kv).map(|put| (kv.mod_revision, put)));
+        history.extend(put.clone().and_then(Result::ok));
+        newest.insert(kv.key.to_vec(), put);
     }
-    newest.into_values().flatten().map(|(revision, version)| Ok((revision, version?))).collect()
+    Ok([history, newest.into_values().flatten().collect::<Result<_, _>>()?])
 }
 
 /// The state of etcd's Raft log on a member that is imported.
@@ -100,39 +143,62 @@ impl Site {
     /// Exports a copy of the directory of `host`, and accepts any loss of data. With `puts_back`, the copy
     /// includes the file that was set aside.
     pub(super) fn export(&mut self, host: usize, puts_back: bool) -> Result<Backup, String> {
+        self.try_export(host, puts_back)?
+            .map_err(|reason| format!("host {host} cannot be exported: {reason}"))
+    }
+
+    /// Does what `kontiki recover summarize` does on `host`. Returns the export, or the reason why there is no data.
+    pub(super) fn summarize(&mut self, host: usize) -> Result<Result<Backup, String>, String> {
+        if self.hosts[host].directory.cluster.is_none() {
+            return Ok(Err("its directory holds no member".into()));
+        }
+        self.try_export(host, true)
+    }
+
+    fn try_export(&mut self, host: usize, puts_back: bool) -> Result<Result<Backup, String>, String> {
         let (config, mut directory) = (self.config(host), self.hosts[host].directory.clone());
         if puts_back {
             directory.put_back();
         }
         let options =
             ExportOptions { storage_version: "3.6.0".into(), accept_data_loss: true, nonce: self.nonce() };
-        let mut file = Vec::new();
-        let exported = export(
-            config,
-            &mut directory.disk,
+        let (disk, mut file) = (&mut directory.disk, Vec::new());
+        let export = export_member(
+            &config,
+            disk,
             &mut MemDisk::new(),
             &options,
             self.now,
             Some(&mut file),
             &mut |_| {},
         );
-        self.log(host, format_args!("is exported: {exported:?}"));
-        let exported = exported.map_err(|error| format!("host {host} cannot be exported: {error}"))?;
-        let versions = with_database(&file, read_versions)?;
+        self.log(host, format_args!("is exported: {:?}", export.as_ref().map(|export| &export.exported)));
+        let export = match export {
+            Err(MemberExportError::NothingLeft(reason)) => return Ok(Err(reason)),
+            export => export.map_err(|error| format!("host {host} cannot be exported: {error}"))?,
+        };
+        let member = with_database(&file, |database| {
+            export
+                .describe(&config, disk, database, LOSS_LIST, &mut |_, _| {})
+                .map_err(|error| error.to_string())
+        })?;
+        let exported = &export.exported;
+        let [history, versions] = with_database(&file, read_versions)?;
         let contents = Contents { revision: exported.revision.0, versions };
-        let is_salvaged = exported.salvaged.is_some();
-        let loss = exported.salvaged.unwrap_or_default();
+        let loss = exported.salvaged.clone().unwrap_or_default();
         let is_vague = loss.is_checkpoint_lost || loss.is_replay_uncertain || loss.unnamed_keys > 0;
         let listed = loss.lost_keys.keys().chain(&loss.unconfirmed_keys).flatten().copied().collect();
-        let doubtful_keys = (!is_vague && exported.accepted_loss.is_none()).then_some(listed);
-        Ok(Backup {
-            file,
+        Ok(Ok(Backup {
+            file: file.into(),
+            bump: 0,
+            member,
             last_entry: exported.last_entry.unwrap_or_default(),
             contents,
-            doubtful_keys,
-            is_salvaged,
+            history,
+            doubtful_keys: (!is_vague && exported.accepted_loss.is_none()).then_some(listed),
+            has_loss_list: export.listed_loss().is_some(),
             uncommitted_entries: exported.uncommitted_entries,
-        })
+        }))
     }
 
     /// Stops `host` and gives it `directory`.
