@@ -34,11 +34,15 @@ use storage::seeded;
 use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, EntryId, inspect};
 
+use super::pages::PageCache;
 use super::store::OfflineStore;
 use crate::replay::{self, Replayed, salvaged};
 
 /// The memory budget for chunks of the history, in bytes.
 pub(super) const HISTORY_CACHE_BYTES: usize = 16 << 20;
+
+/// The number of bytes that are collected for one write to the output.
+const WRITE_BYTES: usize = 1 << 20;
 
 /// The settings of an export.
 #[derive(Clone, Debug)]
@@ -349,7 +353,8 @@ impl Exporter<'_, '_> {
             revision: state.revision,
             confirmed_revision: applied.confirmed,
             keys: member.store.published_root().live,
-            bytes: member.write_image(
+            bytes: write_image(
+                &mut member,
                 Image::new(metadata, state.revision),
                 &mut self.out,
                 self.on_progress,
@@ -363,6 +368,48 @@ impl Exporter<'_, '_> {
             warnings: Vec::new(),
         })
     }
+}
+
+/// Writes `image` and its digest to `out`, if there is one, and returns the number of bytes written. Everything that the
+/// image needs is read once before the first write, so damage leaves `out` untouched.
+fn write_image(
+    member: &mut OfflineStore<'_>,
+    mut image: Image,
+    out: &mut Option<&mut dyn io::Write>,
+    on_progress: OnProgress<'_>,
+) -> Result<u64, ExportError> {
+    let mut cache = PageCache::default();
+    image.verify_first();
+    member.count_pages(&mut image, &mut cache, on_progress)?;
+    let Some(out) = out else { return Ok(0) };
+    write_pages(member, &mut image, &mut cache, "writing the snapshot", out, on_progress)?;
+    let len = image.encoded_len();
+    let digest = image.digest();
+    out.write_all(&digest)?;
+    Ok(len + digest.len() as u64)
+}
+
+/// Makes the second pass over `image`, which writes its pages to `out`.
+pub(super) fn write_pages(
+    member: &mut OfflineStore<'_>,
+    image: &mut Image,
+    cache: &mut PageCache,
+    stage: &'static str,
+    out: &mut dyn io::Write,
+    on_progress: OnProgress<'_>,
+) -> Result<(), ExportError> {
+    let (mut done, total) = (0, image.encoded_len());
+    while done < total {
+        on_progress(StageProgress { stage, done, total });
+        // The caller must not try again with the same output, so this is not reported as damage.
+        member
+            .scan(cache, |view, budget| image.write(view, budget, WRITE_BYTES))
+            .map_err(ExportError::Read)?;
+        out.write_all(image.buffered())?;
+        done += image.buffered().len() as u64;
+        image.consume(image.buffered().len());
+    }
+    Ok(())
 }
 
 const WAL_LOSS: &str = "the WAL has lost entries that this member acknowledged";

@@ -32,7 +32,7 @@ use storage::sched::Budget;
 use storage::wal::recover::Voters;
 use storage::wal::{self, Entry, EntryId, HardState};
 
-use super::export::{ExportError, HISTORY_CACHE_BYTES};
+use super::export::{ExportError, HISTORY_CACHE_BYTES, write_pages};
 use super::pages::PageCache;
 use super::store::OfflineStore;
 
@@ -294,7 +294,14 @@ impl<'a> RollbackSource<'a> {
         on_progress: OnProgress<'_>,
     ) -> Result<(), ExportError> {
         self.image.omit_digest();
-        self.store.write_pages(&mut self.image, &mut self.cache, "writing etcd's database", out, on_progress)
+        write_pages(
+            &mut self.store,
+            &mut self.image,
+            &mut self.cache,
+            "writing etcd's database",
+            out,
+            on_progress,
+        )
     }
 }
 

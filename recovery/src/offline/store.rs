@@ -1,7 +1,5 @@
 //! Applies entries to the store of a stopped member and reads it, without a replica.
 
-use std::io;
-
 use engine::apply::ApplyTask;
 use engine::auth::Principal;
 use engine::checkpoint_meta;
@@ -22,11 +20,7 @@ use storage::pager::{self, LoadStatus};
 use storage::sched::Budget;
 use storage::wal::Entry;
 
-use super::export::ExportError;
 use super::pages::PageCache;
-
-/// The number of bytes that are collected for one write to the output.
-const WRITE_BYTES: usize = 1 << 20;
 
 /// A store whose cache misses are resolved with blocking reads.
 pub(crate) struct OfflineStore<'a> {
@@ -36,7 +30,7 @@ pub(crate) struct OfflineStore<'a> {
 }
 
 /// The pages that the store has in memory, which include all modified ones, and a cache of the others.
-struct LayeredPages<'a>(&'a pager::Writer, &'a PageCache);
+pub(crate) struct LayeredPages<'a>(&'a pager::Writer, &'a PageCache);
 
 impl ReadPages for LayeredPages<'_> {
     fn page(&self, no: PageNo) -> Result<&Page, Miss> {
@@ -146,7 +140,7 @@ impl<'a> OfflineStore<'a> {
     }
 
     /// Calls `step` with a view of the store until it is done.
-    fn scan(
+    pub(crate) fn scan(
         &mut self,
         cache: &mut PageCache,
         mut step: impl FnMut(&View<'_, LayeredPages<'_>>, &mut Budget) -> Result<Progress<()>, CacheMiss>,
@@ -170,25 +164,6 @@ impl<'a> OfflineStore<'a> {
         }
     }
 
-    /// Writes `image` and its digest to `out`, if there is one, and returns the number of bytes written. Everything that the
-    /// image needs is read once before the first write, so damage leaves `out` untouched.
-    pub(crate) fn write_image(
-        &mut self,
-        mut image: Image,
-        out: &mut Option<&mut dyn io::Write>,
-        on_progress: OnProgress<'_>,
-    ) -> Result<u64, ExportError> {
-        let mut cache = PageCache::default();
-        image.verify_first();
-        self.count_pages(&mut image, &mut cache, on_progress)?;
-        let Some(out) = out else { return Ok(0) };
-        self.write_pages(&mut image, &mut cache, "writing the snapshot", out, on_progress)?;
-        let len = image.encoded_len();
-        let digest = image.digest();
-        out.write_all(&digest)?;
-        Ok(len + digest.len() as u64)
-    }
-
     /// Makes the first pass over `image`, after which its length is known.
     pub(crate) fn count_pages(
         &mut self,
@@ -201,27 +176,5 @@ impl<'a> OfflineStore<'a> {
             on_progress(StageProgress { stage: "reading the keys", done: image.records_visited(), total });
             image.count(view, budget)
         })
-    }
-
-    /// Makes the second pass over `image`, which writes its pages to `out`.
-    pub(crate) fn write_pages(
-        &mut self,
-        image: &mut Image,
-        cache: &mut PageCache,
-        stage: &'static str,
-        out: &mut dyn io::Write,
-        on_progress: OnProgress<'_>,
-    ) -> Result<(), ExportError> {
-        let (mut done, total) = (0, image.encoded_len());
-        while done < total {
-            on_progress(StageProgress { stage, done, total });
-            // The caller must not try again with the same output, so this is not reported as damage.
-            self.scan(cache, |view, budget| image.write(view, budget, WRITE_BYTES))
-                .map_err(ExportError::Read)?;
-            out.write_all(image.buffered())?;
-            done += image.buffered().len() as u64;
-            image.consume(image.buffered().len());
-        }
-        Ok(())
     }
 }
