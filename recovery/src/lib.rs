@@ -7,3 +7,4 @@ pub mod plan;
 mod replay;
 pub mod snapshot_file;
 pub mod source;
+mod store;

@@ -34,9 +34,9 @@ use storage::seeded;
 use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, EntryId, inspect};
 
-use super::pages::PageCache;
-use super::store::OfflineStore;
 use crate::replay::{self, Replayed, salvaged};
+use crate::store::OfflineStore;
+use crate::store::pages::PageCache;
 
 /// The memory budget for chunks of the history, in bytes.
 pub(super) const HISTORY_CACHE_BYTES: usize = 16 << 20;

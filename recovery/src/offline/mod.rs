@@ -10,10 +10,8 @@
 //! would start with. `docs/internals/offline-tools.md` describes the design.
 
 pub mod export;
-mod pages;
 pub mod peers;
 pub mod rollback;
-pub(crate) mod store;
 pub mod verify;
 mod versions;
 

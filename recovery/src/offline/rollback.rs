@@ -33,8 +33,8 @@ use storage::wal::recover::Voters;
 use storage::wal::{self, Entry, EntryId, HardState};
 
 use super::export::{ExportError, HISTORY_CACHE_BYTES, write_pages};
-use super::pages::PageCache;
-use super::store::OfflineStore;
+use crate::store::OfflineStore;
+use crate::store::pages::PageCache;
 
 /// The marker files of a member whose data must not become etcd's, each with the state that it records.
 const UNFIT_MARKERS: [(FileName, UnfitMember); 4] = [

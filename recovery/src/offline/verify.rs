@@ -38,8 +38,8 @@ use storage::wal::inspect::{self, CheckResult};
 use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, Entry, EntryId};
 
-use super::pages::PageCache;
 use super::versions::{Contradiction, VersionChecker};
+use crate::store::pages::PageCache;
 
 /// Maximum number of problems that are listed for one file. Further ones are only counted.
 const PROBLEMS_PER_FILE_MAX: usize = 20;

@@ -13,7 +13,7 @@ use engine::salvage::Version;
 use engine::types::LeaseId;
 use storage::sched::Budget;
 
-use crate::offline::store::OfflineStore;
+use crate::store::OfflineStore;
 
 /// The changes that a request makes if it is permitted and passes its checks.
 #[derive(Default)]

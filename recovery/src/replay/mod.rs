@@ -22,7 +22,7 @@ use engine::types::{LeaseId, Revision};
 use storage::sched::Budget;
 use storage::wal::{Entry, EntryId};
 
-use crate::offline::store::OfflineStore;
+use crate::store::OfflineStore;
 use changes::KeyChanges;
 use unchecked::UncheckedRequests;
 

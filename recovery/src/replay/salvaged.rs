@@ -7,7 +7,7 @@ use engine::replica::{Fatal, WritableStore};
 use engine::salvage::{LaterWrites, PLACEHOLDER, Salvage};
 
 use super::Replayed;
-use crate::offline::store::OfflineStore;
+use crate::store::OfflineStore;
 
 /// Applies the entries of `salvage` and `later` to `member`, which holds its store, and removes the placeholders.
 /// Keys that the entries have written again are removed from the loss report.

@@ -14,7 +14,7 @@ use engine::types::{LeaseId, Revision};
 use storage::wal::Entry;
 
 use super::changes::KeyChanges;
-use crate::offline::store::OfflineStore;
+use crate::store::OfflineStore;
 
 /// The state that is needed to keep the keys that unchecked requests delete.
 pub(super) struct UncheckedRequests {

@@ -1,5 +1,7 @@
 //! Applies entries to the store of a stopped member and reads it, without a replica.
 
+pub(crate) mod pages;
+
 use engine::apply::ApplyTask;
 use engine::auth::Principal;
 use engine::checkpoint_meta;
@@ -20,7 +22,7 @@ use storage::pager::{self, LoadStatus};
 use storage::sched::Budget;
 use storage::wal::Entry;
 
-use super::pages::PageCache;
+use pages::PageCache;
 
 /// A store whose cache misses are resolved with blocking reads.
 pub(crate) struct OfflineStore<'a> {
