@@ -1,7 +1,7 @@
 //! Rejects import cycles between the modules of a crate.
 //!
-//! The rule applies to the top-level modules of the crates in [`CRATES`]. In `server`, it also applies to the
-//! children of each folder.
+//! The rule applies to the top-level modules of the crates in [`CRATES`]. In `recovery` and `server`, it also
+//! applies to the children of each folder.
 //!
 //! A reference from anywhere inside one sibling to anywhere inside another is a dependency between the two.
 //! References between a `mod.rs` and its own descendants are allowed in both directions, but a name that a
@@ -15,9 +15,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::{File, Finding};
 
 /// The source root of each crate that is checked, and the modules to which the rule applies.
-const CRATES: [(&str, Scope); 5] = [
+const CRATES: [(&str, Scope); 6] = [
     ("engine/src/", Scope::TopLevel),
     ("net/src/", Scope::TopLevel),
+    ("recovery/src/", Scope::AllSiblings),
     ("server/src/", Scope::AllSiblings),
     ("service/src/", Scope::TopLevel),
     ("storage/src/", Scope::TopLevel),
@@ -364,6 +365,12 @@ mod tests {
             assert_eq!(cycles_in(source_root, &inside), []);
             assert_eq!(cycles_in(source_root, &between).len(), 1, "{source_root}");
         }
+    }
+
+    #[test]
+    fn recovery_is_also_checked_within_its_folders() {
+        let inside = [("m/mod.rs", ""), ("m/x.rs", "use super::y::Y;"), ("m/y.rs", "use super::x::X;")];
+        assert_eq!(cycles_in("recovery/src/", &inside).len(), 1);
     }
 
     #[test]

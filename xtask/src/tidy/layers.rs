@@ -275,6 +275,25 @@ mod tests {
     }
 
     #[test]
+    fn recovery_lies_above_the_engine_and_below_the_tools() {
+        let may_use = |user: &str, used: &str| {
+            let manifest = format!("[dependencies]\nkontiki-{used}.workspace = true");
+            messages(&format!("{user}/Cargo.toml"), &manifest).is_empty()
+        };
+        for lower in ["engine", "storage", "raft"] {
+            assert!(may_use("recovery", lower) && !may_use(lower, "recovery"), "{lower}");
+        }
+        for higher in ["server", "backup", "cli", "tests/sim"] {
+            assert!(may_use(higher, "recovery"), "{higher}");
+        }
+        for other in ["net", "peer", "service", "server", "backup", "cli"] {
+            assert!(!may_use("recovery", other), "{other}");
+        }
+        assert!(!may_use("service", "recovery"));
+        assert_eq!(messages("recovery/src/offline/export.rs", "let now = Instant::now();").len(), 1);
+    }
+
+    #[test]
     fn io_is_rejected_outside_io_modules_and_tests() {
         let check = |path: &str, text: &str, expected: usize| {
             assert_eq!(messages(path, text).len(), expected, "{path}: {text}");
