@@ -9,7 +9,7 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 
 use engine::lease::record::Lease;
-use engine::mvcc::rows::RowKey;
+use engine::mvcc::hash::rows::RowKey;
 use engine::snapshot::bbolt::contents::{BucketRows, lease_value};
 use engine::snapshot::bbolt::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use bytes::Bytes;
 use client::block_on;
 use engine::lease::record::Lease;
-use engine::mvcc::rows::RowKey;
+use engine::mvcc::hash::rows::RowKey;
 use engine::snapshot::bbolt::contents::lease_value;
 use engine::snapshot::bbolt::layout::put_meta;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};

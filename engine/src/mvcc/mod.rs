@@ -19,25 +19,21 @@
 //!
 //! The [`store`] applies changes and publishes them as immutable versions. Readers use a [`view`] of one
 //! version, and [`published`] passes a version to other threads. [`range`] and [`range_stream`] execute range
-//! requests on top of [`scan`]. [`rows`] and [`live_set`] reconstruct the contents of etcd's `key` bucket,
-//! for snapshots and for [`hash`], which implements HashKV. [`hash_parts`] spares both from reading values.
+//! requests on top of [`scan`]. [`hash`] implements HashKV. For that and for snapshots, it reconstructs the
+//! contents of etcd's `key` bucket.
 //!
 //! No operation here waits for the disk. One that needs data that is not in memory returns a [`CacheMiss`].
 //! Long operations take a [`Budget`](scan::Budget), stop when it is used up, and resume in a later call.
 
 mod count;
 pub mod hash;
-pub mod hash_parts;
 pub mod history;
 pub mod index;
-pub mod kept_rows;
-pub mod live_set;
 pub mod published;
 pub mod range;
 pub mod range_stream;
 pub mod reclaim;
 pub mod results;
-pub mod rows;
 pub mod scan;
 mod sorted;
 pub mod store;

@@ -34,7 +34,7 @@
 //!
 //! # Hash parts
 //!
-//! Reclaim also keeps the [hash parts](crate::mvcc::hash_parts) in the index up to date (`parts`), because that
+//! Reclaim also keeps the [hash parts](crate::mvcc::hash::parts) in the index up to date (`parts`), because that
 //! needs the same budget, the same loads, and the results of each rewrite.
 //!
 //! # Consistency

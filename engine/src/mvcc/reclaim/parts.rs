@@ -1,4 +1,4 @@
-//! Writes the [hash parts](crate::mvcc::hash_parts) of new records to the index, and removes those of the
+//! Writes the [hash parts](crate::mvcc::hash::parts) of new records to the index, and removes those of the
 //! records that a rewrite drops.
 
 use std::ops::RangeInclusive;
@@ -7,11 +7,11 @@ use storage::pager::page::WritePages;
 
 use super::{ReclaimBudget, ReclaimMode};
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, PartsEncoder};
+use crate::mvcc::hash::parts::{self, PartsEncoder};
+use crate::mvcc::hash::rows;
 use crate::mvcc::history::{ChunkAge, History};
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::rows;
 use crate::types::{Revision, Seq};
 
 /// The key under which [`Table::Misc`] stores the last record that the hash parts cover, as a little-endian
@@ -119,7 +119,7 @@ pub(super) fn trim_row<W: WritePages>(
     is_kept: impl Fn(Seq) -> bool,
 ) -> Result<Seq, CacheMiss> {
     let mut parts = Vec::new();
-    let Some(last) = hash_parts::read_row(&index.view(), *seqs.start(), &mut parts)? else {
+    let Some(last) = parts::read_row(&index.view(), *seqs.start(), &mut parts)? else {
         return Ok(Seq(seqs.end().0 + 1));
     };
     let count = parts.len();

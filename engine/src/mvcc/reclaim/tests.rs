@@ -128,7 +128,7 @@ fn compare_done(world: &mut World, model: &Model, watermark: Revision) {
     assert_eq!(rows, chunks, "the index has exactly one row per chunk");
     let (mut with_part, mut parts, mut from) = (Vec::new(), Vec::new(), Seq(1));
     loop {
-        match crate::mvcc::hash_parts::read_row(&world.store.view().index, from, &mut parts) {
+        match crate::mvcc::hash::parts::read_row(&world.store.view().index, from, &mut parts) {
             Ok(None) => break,
             Ok(Some(last)) => {
                 with_part.extend(parts.iter().map(|part| part.seq));

@@ -16,7 +16,7 @@ use crate::auth::Auth;
 use crate::auth::record::{encode_role, encode_user};
 use crate::lease::record::Lease;
 use crate::membership::attributes::FoundingId;
-use crate::mvcc::rows::RowKey;
+use crate::mvcc::hash::rows::RowKey;
 use crate::request::AlarmKind;
 use crate::types::{Member, MemberId, Revision};
 use crate::wire;

@@ -2,7 +2,7 @@
 //!
 //! The meta pages come first but contain the root's page ID and the total number of pages. The file is
 //! therefore generated twice: the first pass only counts pages, and the second pass produces the bytes to send.
-//! The first pass takes the lengths of the rows from their [hash parts](crate::mvcc::hash_parts). Both passes see
+//! The first pass takes the lengths of the rows from their [hash parts](crate::mvcc::hash::parts). Both passes see
 //! the same rows, because they read at one revision regardless of concurrent writes.
 
 use std::collections::BTreeMap;
@@ -17,8 +17,8 @@ use super::layout::{PAGE_SIZE, put_meta};
 use super::leases;
 use super::tree::{PageOutput, TreeWriter};
 use crate::mvcc::CacheMiss;
+use crate::mvcc::hash::rows::{BucketScan, RowPurpose};
 use crate::mvcc::range::Progress;
-use crate::mvcc::rows::{BucketScan, RowPurpose};
 use crate::mvcc::view::View;
 use crate::types::Revision;
 

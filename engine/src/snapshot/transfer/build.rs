@@ -18,7 +18,7 @@ use super::install::Error;
 use super::sort::{BATCH_BYTES, Run, Sorter};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::lease::record as lease;
-use crate::mvcc::hash_parts::{PartsEncoder, RecordPart};
+use crate::mvcc::hash::parts::{PartsEncoder, RecordPart};
 use crate::mvcc::history::HistoryMark;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::index::entry::KeyEntry;

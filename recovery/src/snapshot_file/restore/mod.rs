@@ -17,12 +17,13 @@ mod plan;
 use engine::checkpoint_meta::IndexedConfState;
 use engine::membership::attributes::ClusterAttributes;
 use engine::membership::record::Row;
+use engine::mvcc::hash::rows;
+use engine::mvcc::history;
 use engine::mvcc::history::import::HistoryImporter;
 use engine::mvcc::history::jump::JumpTable;
 use engine::mvcc::history::record::{self, Change, NewRecord, Record};
 use engine::mvcc::index::table::Table;
 use engine::mvcc::store::StoreState;
-use engine::mvcc::{history, rows};
 use engine::snapshot::transfer::build::{NewIndex, StoreBuilder};
 use engine::snapshot::transfer::hint::Hint;
 use engine::snapshot::transfer::install;
@@ -188,7 +189,7 @@ type RunOp<'a> = &'a mut dyn FnMut(Op) -> Result<(), DiskError>;
 
 /// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.
 ///
-/// It also writes the [hash parts](engine::mvcc::hash_parts), while each record is in the CPU's cache. An imported member
+/// It also writes the [hash parts](engine::mvcc::hash::parts), while each record is in the CPU's cache. An imported member
 /// compares its hash with a peer's before it serves, and both would otherwise have to read their whole history for that.
 struct KeyImporter {
     builder: StoreBuilder,

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use engine::apply::ApplyTask;
 use engine::auth::{Auth, Principal, User};
 use engine::command::{self, RequestId};
-use engine::mvcc::hash::{HashTask, KvHash};
+use engine::mvcc::CacheMiss;
+use engine::mvcc::hash::rows::RowKey;
+use engine::mvcc::hash::{HashTask, KvHash, parts};
 use engine::mvcc::range::Progress;
-use engine::mvcc::rows::RowKey;
 use engine::mvcc::view::View;
-use engine::mvcc::{CacheMiss, hash_parts};
 use engine::replica::open::{self, OpenedReplica};
 use engine::replica::{CallId, Config, Event, Replica, WritableStore};
 use engine::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
@@ -485,7 +485,7 @@ fn restored_store_has_the_hash_part_of_every_record() {
         assert!(!store.reclaim_state().has_parts_to_write(store.history()), "{count} rows");
         member.read(|view| {
             let (mut stored, mut row, mut from) = (Vec::new(), Vec::new(), Seq(1));
-            while let Some(last) = hash_parts::read_row(&view.index, from, &mut row)? {
+            while let Some(last) = parts::read_row(&view.index, from, &mut row)? {
                 stored.append(&mut row);
                 from = Seq(last.0 + 1);
             }

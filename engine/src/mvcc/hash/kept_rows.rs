@@ -16,9 +16,9 @@ use storage::sched::Budget;
 
 use crate::crc;
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, HashPart, RecordPart};
+use crate::mvcc::hash::parts::{self, HashPart, RecordPart};
+use crate::mvcc::hash::rows;
 use crate::mvcc::range::Progress;
-use crate::mvcc::rows;
 use crate::mvcc::view::View;
 use crate::types::{Revision, Seq};
 
@@ -82,7 +82,7 @@ impl Run {
 /// The checksums of the rows that a compaction has kept, except for tombstones, in the order of the history.
 ///
 /// The *position* of a record's row is twice its sequence number, which leaves room for the
-/// [bump row](crate::mvcc::rows) between two records.
+/// [bump row](crate::mvcc::hash::rows) between two records.
 #[derive(Debug, Default)]
 pub struct KeptRows {
     runs: VecDeque<Run>,
@@ -261,7 +261,7 @@ fn read_parts<R: ReadPages>(
     budget: &mut Budget,
     parts: &mut Vec<RecordPart>,
 ) -> Result<Seq, CacheMiss> {
-    if let Some(row_last) = hash_parts::read_row(&view.index, first, parts)? {
+    if let Some(row_last) = parts::read_row(&view.index, first, parts)? {
         parts.retain(|part| (first..=last).contains(&part.seq));
         budget.pay(parts.len() as u32);
         return Ok(Seq(row_last.0 + 1));

@@ -18,9 +18,9 @@ use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, HashPart, Predecessor, RecordPart};
+use crate::mvcc::hash::live_set::LiveSet;
+use crate::mvcc::hash::parts::{self, HashPart, Predecessor, RecordPart};
 use crate::mvcc::history::record::Record;
-use crate::mvcc::live_set::LiveSet;
 use crate::mvcc::range::Progress;
 use crate::mvcc::view::{ReadPoint, View};
 use crate::types::{Revision, Seq};
@@ -280,7 +280,7 @@ impl BucketScan {
             if self.next > bounds.last {
                 break;
             }
-            let Some(row_last) = hash_parts::read_row(&view.index, self.next, &mut parts)? else { break };
+            let Some(row_last) = parts::read_row(&view.index, self.next, &mut parts)? else { break };
             if !budget.spend() {
                 return Ok(Progress::More);
             }

@@ -45,7 +45,7 @@ pub struct HashPart {
 }
 
 impl HashPart {
-    /// Returns the length of the row's key, in bytes; see [`RowKey`](crate::mvcc::rows::RowKey).
+    /// Returns the length of the row's key, in bytes; see [`RowKey`](crate::mvcc::hash::rows::RowKey).
     pub fn key_len(&self) -> usize {
         17 + usize::from(self.is_tombstone)
     }

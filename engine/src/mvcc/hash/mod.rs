@@ -1,13 +1,18 @@
 //! HashKV: the CRC-32C of the key-value rows up to a revision.
 //!
 //! The result is bit for bit the one that etcd computes (`server/storage/mvcc/hash.go`), so members and
-//! restored copies can be compared with each other. [`rows`](crate::mvcc::rows) determines which rows are
-//! hashed, and [`hash_parts`](crate::mvcc::hash_parts) stores their checksums, so that most values are not read.
+//! restored copies can be compared with each other. [`rows`] determines which rows are
+//! hashed, and [`parts`] stores their checksums, so that most values are not read.
 //!
 //! As in etcd, each compaction also produces a hash of the rows that it examined. A request for the revision
 //! of one of the most recent compactions returns that stored hash. The stored hashes are not persistent, in
 //! etcd or here. They are computed from the changes since the previous compaction; see
-//! [`kept_rows`](crate::mvcc::kept_rows).
+//! [`kept_rows`].
+
+pub mod kept_rows;
+pub mod live_set;
+pub mod parts;
+pub mod rows;
 
 use std::collections::VecDeque;
 
@@ -16,11 +21,11 @@ use storage::sched::Budget;
 
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
-use crate::mvcc::kept_rows::{KeptRows, KeptRowsUpdate};
 use crate::mvcc::range::Progress;
-use crate::mvcc::rows::{BucketScan, RowPurpose};
 use crate::mvcc::view::View;
 use crate::types::{Revision, Seq};
+use kept_rows::{KeptRows, KeptRowsUpdate};
+use rows::{BucketScan, RowPurpose};
 
 /// Number of compaction hashes that are kept.
 pub const COMPACTIONS_MAX: usize = 10;

@@ -6,7 +6,7 @@
 //! that reads each index page once.
 //!
 //! The index does not show which version a key had if it has changed since. Those versions are the predecessors of
-//! later records, which the [hash parts](crate::mvcc::hash_parts) name. Following the chain of each such key instead
+//! later records, which the [hash parts](crate::mvcc::hash::parts) name. Following the chain of each such key instead
 //! would take a disk read per key, and a hash could then never catch up with the writes.
 //!
 //! The set is a sparse bitmap of sequence numbers. It takes about two bits per record where its members are
@@ -18,7 +18,7 @@ use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, Predecessor};
+use crate::mvcc::hash::parts::{self, Predecessor};
 use crate::mvcc::view::{ReadPoint, View};
 use crate::request::KeyRange;
 use crate::types::Seq;
@@ -111,7 +111,7 @@ impl LiveSet {
         budget: &mut Budget,
     ) -> Result<Seq, CacheMiss> {
         let mut parts = Vec::new();
-        if let Some(last) = hash_parts::read_row(&view.index, from, &mut parts)? {
+        if let Some(last) = parts::read_row(&view.index, from, &mut parts)? {
             budget.pay(parts.len() as u32);
             let predecessors = parts.iter().filter(|part| part.seq >= from).filter_map(|part| part.prev);
             predecessors.for_each(|prev| self.add(prev.seq, prev.is_live));
