@@ -12,9 +12,8 @@ use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::progress::{OnProgress, StageProgress};
-use crate::snapshot::transfer::build::StoreBuilder;
-use crate::snapshot::transfer::hint::Hint;
-use crate::snapshot::transfer::install::Error;
+use crate::snapshot::build::hint::Hint;
+use crate::snapshot::build::{BuildError, StoreBuilder};
 
 /// The largest number of bytes that are read at once for consecutive records, unless one record is larger.
 const READ_BYTES_MAX: u64 = 1 << 20;
@@ -30,9 +29,9 @@ impl Salvage {
         history_config: history::Config,
         first_segment: u64,
         on_progress: OnProgress<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), BuildError> {
         let opened =
-            pager::open_for_rebuild(either(&mut target, source), index_limits).map_err(Error::Index)?;
+            pager::open_for_rebuild(either(&mut target, source), index_limits).map_err(BuildError::Index)?;
         let mut store = NewStore {
             index: StoreBuilder::begin(opened.writer, self.state.compacted),
             history: HistoryImporter::new(history_config, first_segment, Durability::Cached),
@@ -56,9 +55,10 @@ impl Salvage {
                 let record =
                     Record::verified(&bytes, (version.offset - batch[0].offset) as usize, version.seq);
                 let file = FileName::History(version.segment);
-                store.add(
-                    &record.ok_or_else(|| Error::Store(format!("{file} changed while it was salvaged")))?,
-                )?;
+                store
+                    .add(&record.ok_or_else(|| {
+                        BuildError::Store(format!("{file} changed while it was salvaged"))
+                    })?)?;
             }
             rest = &rest[batch.len()..];
             store.flush(either(&mut target, source))?;
@@ -76,10 +76,10 @@ impl Salvage {
 }
 
 /// Converts an error of the store builder, whose own messages refer to a Raft snapshot.
-fn contradiction(error: Error) -> Error {
+fn contradiction(error: BuildError) -> BuildError {
     match error {
-        Error::Corrupt(reason) => {
-            Error::Store(format!("the salvaged records contradict each other: {reason}"))
+        BuildError::Corrupt(reason) => {
+            BuildError::Store(format!("the salvaged records contradict each other: {reason}"))
         }
         error => error,
     }
@@ -97,7 +97,7 @@ fn read_batch<'a>(
     disk: &mut dyn Disk,
     rebuilt: &Bytes,
     versions: &'a [Version],
-) -> Result<(&'a [Version], Bytes), Error> {
+) -> Result<(&'a [Version], Bytes), BuildError> {
     let (first, end_of) = (&versions[0], |version: &Version| version.offset + u64::from(version.len));
     let is_near = |pair: &&[Version]| {
         pair[1].segment == first.segment
@@ -117,15 +117,15 @@ struct NewStore {
 }
 
 impl NewStore {
-    fn add(&mut self, record: &Record<'_>) -> Result<(), Error> {
+    fn add(&mut self, record: &Record<'_>) -> Result<(), BuildError> {
         let inconsistent =
-            || Error::Store(format!("record {} contradicts the other salvaged records", record.seq()));
+            || BuildError::Store(format!("record {} contradicts the other salvaged records", record.seq()));
         self.index.add(Hint::from_record(record).ok_or_else(inconsistent)?).map_err(contradiction)?;
         assert!(self.history.add(record), "the history rejected record {}, which is indexed", record.seq());
         Ok(())
     }
 
-    fn add_placeholder(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), Error> {
+    fn add_placeholder(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), BuildError> {
         let KeyEntry { seq, modified: main, created, version, lease, .. } = *entry;
         let change = Change::Put { value: PLACEHOLDER, created, version, lease };
         let mut bytes = Vec::new();
@@ -134,7 +134,7 @@ impl NewStore {
         self.add(&Record::trusted(&bytes))
     }
 
-    fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Error> {
+    fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), BuildError> {
         while let Some(op) = self.history.poll() {
             disk.run(op)?;
         }

@@ -7,7 +7,8 @@
 //! - [`transfer`] implements Raft snapshots, which a leader sends to a follower that is too far behind to
 //!   catch up from the log. They use Kontiki's own record format.
 //!
-//! Both kinds of import build the new store with [`transfer::build`].
+//! Both kinds of import, and a salvage, create the new store with [`build`].
 
 pub mod bbolt;
+pub mod build;
 pub mod transfer;

@@ -23,7 +23,7 @@ use engine::salvage::{self, LaterWrites, LogRemains, LossReport, Salvage};
 use engine::snapshot::bbolt::contents::{SnapshotMetadata, SourceCluster};
 use engine::snapshot::bbolt::image::Image;
 use engine::snapshot::bbolt::leases;
-use engine::snapshot::transfer::install;
+use engine::snapshot::build::BuildError;
 use engine::types::Revision;
 use raft::ConfState;
 use storage::deletion::{self, Evidence};
@@ -105,7 +105,7 @@ pub enum ExportError {
     Read(Fatal),
     /// The salvaged store cannot be built.
     #[error("cannot build the salvaged store: {0}")]
-    Salvage(install::Error),
+    Salvage(BuildError),
     /// The output cannot be written.
     #[error(transparent)]
     Write(#[from] io::Error),

@@ -26,6 +26,7 @@ use engine::mvcc::index::table::Table;
 use engine::mvcc::index::{self, IndexView, Root};
 use engine::progress::{OnProgress, StageProgress};
 use engine::replica::{Config, open};
+use engine::snapshot::build::BuildError;
 use engine::snapshot::transfer::install;
 use engine::types::LeaseId;
 use engine::{command, quarantine};
@@ -162,7 +163,7 @@ impl Verifier<'_, '_> {
     fn check_incoming(&mut self, config: &Config) {
         // Startup reports the other errors, and the later stages find their causes.
         let installed = install::install(&mut self.disk, config.index_limits);
-        if let Some(error) = installed.err().filter(install::Error::is_unusable_snapshot) {
+        if let Some(error) = installed.err().filter(BuildError::is_unusable_snapshot) {
             self.report.add(Some(FileName::Incoming), Severity::Tolerated, error);
         }
         if quarantine::is_active(&mut self.disk) == Ok(true) {

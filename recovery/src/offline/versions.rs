@@ -9,7 +9,7 @@
 use engine::mvcc::history::record::Record;
 use engine::mvcc::index::entry::KeyEntry;
 use engine::mvcc::store::StoreState;
-use engine::snapshot::transfer::hint::Hint;
+use engine::snapshot::build::hint::Hint;
 use engine::types::{Revision, Seq};
 
 /// A defect of a record or an index entry. The text continues a sentence that names the item.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use engine::replica;
 use engine::replica::force_new_cluster::force_new_cluster;
 use engine::replica::open::{self, OpenedReplica};
-use engine::snapshot::transfer::install;
+use engine::snapshot::build::BuildError;
 use storage::disk::DiskError;
 use storage::pager::mapping;
 
@@ -94,7 +94,7 @@ impl ReplicaOpener<'_> {
         }
         if has_waited && !self.dir.has_space_for_snapshot() {
             // Do not read the whole pending snapshot again when it clearly still does not fit.
-            return Err(AttemptError::DiskFull(open::Error::Snapshot(install::Error::DiskFull)));
+            return Err(AttemptError::DiskFull(open::Error::Snapshot(BuildError::DiskFull)));
         }
         self.open_replica()
     }

@@ -49,6 +49,7 @@ use crate::mvcc::reclaim::{self, Reclaim, ReclaimCheckpoint};
 use crate::mvcc::store::{self, Store, StoreState};
 use crate::quarantine;
 use crate::request::AlarmKind;
+use crate::snapshot::build::BuildError;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
 
@@ -79,7 +80,7 @@ pub enum Error {
     Raft(RestoreError),
     /// A Raft snapshot received from the leader cannot be installed.
     #[error("{0}")]
-    Snapshot(install::Error),
+    Snapshot(BuildError),
     /// The files that record a repair cannot be read or written.
     #[error("cannot quarantine the damaged index and history: {0}")]
     Quarantine(DiskError),
@@ -125,7 +126,7 @@ impl Error {
     /// from another member repairs such *damage*.
     pub fn is_damage(&self) -> bool {
         match self {
-            Error::Index(error) | Error::Snapshot(install::Error::Index(error)) => error.is_damage(),
+            Error::Index(error) | Error::Snapshot(BuildError::Index(error)) => error.is_damage(),
             Error::History(error) => error.is_damage(),
             // A gap means that the index has lost the checkpoint from which the WAL continues.
             Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. } | RecoverError::IndexBehind { .. }) => {
@@ -151,13 +152,13 @@ impl Error {
     /// once there is free space.
     pub fn is_full(&self) -> bool {
         match self {
-            Error::Snapshot(install::Error::DiskFull) => true,
+            Error::Snapshot(BuildError::DiskFull) => true,
             Error::Wal(RecoverError::Disk(error))
             | Error::Quarantine(error)
             | Error::Marker(error)
             | Error::Index(PagerError::Disk(error))
             | Error::History(history::HistoryError::Disk(error))
-            | Error::Snapshot(install::Error::Disk(error)) => error.is_full(),
+            | Error::Snapshot(BuildError::Disk(error)) => error.is_full(),
             _ => false,
         }
     }
@@ -173,7 +174,7 @@ pub struct OpenedReplica {
     /// Whether the data directory had no WAL, so that the member is new.
     pub is_new: bool,
     /// The reason why a received Raft snapshot was discarded, if one was.
-    pub discarded: Option<install::Error>,
+    pub discarded: Option<BuildError>,
     /// The number of WAL entries after the checkpoint, which are applied again.
     pub replayed: u64,
     /// The error that revealed the damage, if the member's data is quarantined.

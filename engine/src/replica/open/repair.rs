@@ -26,6 +26,7 @@ use crate::mvcc::index::{self, Index};
 use crate::quarantine::{self, Marker, StagedIndex};
 use crate::replica::{Config, markers};
 use crate::salvage::{self, Salvage};
+use crate::snapshot::build::BuildError;
 use crate::snapshot::transfer::install;
 
 /// Works like [`open`], but repairs a damaged index or history.
@@ -183,10 +184,7 @@ fn rebuild(config: &Config, disk: &mut dyn Disk, marker: &Marker) -> Result<bool
 
 /// Installs the received snapshot in place of the quarantined data, if there is one. Returns whether it was
 /// installed, and the reason if it had to be discarded.
-fn install_replacement(
-    config: &Config,
-    disk: &mut dyn Disk,
-) -> Result<(bool, Option<install::Error>), Error> {
+fn install_replacement(config: &Config, disk: &mut dyn Disk) -> Result<(bool, Option<BuildError>), Error> {
     match install::install(disk, config.index_limits) {
         Ok(installed) => Ok((installed.is_some(), None)),
         Err(error) if error.is_unusable_snapshot() => {
@@ -252,7 +250,7 @@ fn open_quarantined(
     disk: &mut dyn Disk,
     marker: Marker,
     recovered: Recovered,
-    discarded: Option<install::Error>,
+    discarded: Option<BuildError>,
     nonce: u64,
     now: Instant,
 ) -> Result<OpenedReplica, Error> {

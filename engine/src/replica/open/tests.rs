@@ -6,6 +6,7 @@ use storage::disk::mem::MemDisk;
 use super::*;
 use crate::replica::force_new_cluster::force_new_cluster;
 use crate::replica::tests::fixtures::{Clock, snapshot_header};
+use crate::snapshot::build::BuildError;
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::types::Member;
 
@@ -171,7 +172,7 @@ fn corrupt_snapshot_is_discarded_and_the_member_starts() {
     let (config, mut disk, now) = started_member();
     disk.put(FileName::Incoming, truncated_snapshot());
     let opened = open(config.clone(), &mut disk, None, 1 << 41, now).unwrap();
-    assert!(matches!(opened.discarded, Some(install::Error::Corrupt(_))), "{:?}", opened.discarded);
+    assert!(matches!(opened.discarded, Some(BuildError::Corrupt(_))), "{:?}", opened.discarded);
     assert!(opened.warnings.iter().any(|warning| warning.contains("send it again")), "{:?}", opened.warnings);
     assert!(disk.content(FileName::Incoming).is_none());
 }

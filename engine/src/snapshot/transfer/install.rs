@@ -12,44 +12,13 @@ use std::ops::Range;
 
 use storage::deletion::{self, Evidence};
 use storage::disk::{self, Disk, DiskError, FileName};
-use storage::pager::{self, PagerError};
+use storage::pager;
 
-use super::build::StoreBuilder;
 use super::chunk::{PREFIX_LEN, SnapshotChunk, SnapshotHeader};
-use super::hint::Hint;
 use crate::checkpoint_meta::CheckpointMeta;
 use crate::quarantine::{self, StagedIndex};
-
-/// An error installing a Raft snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// A file operation failed.
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-    /// The index could not be opened or written.
-    #[error(transparent)]
-    Index(PagerError),
-    /// The disk cannot hold the new index next to the old state. Retry once there is free space.
-    #[error("cannot install the Raft snapshot: the disk is full. Free disk space to continue")]
-    DiskFull,
-    /// The member's existing checkpoint could not be read.
-    #[error("{0}")]
-    Store(String),
-    /// The snapshot is corrupt or inconsistent. Call [`discard`], and the leader will send it again.
-    #[error("the received Raft snapshot is corrupt: {0}")]
-    Corrupt(String),
-}
-
-impl Error {
-    /// Returns whether the received files are corrupt or unreadable, so that the snapshot must be discarded.
-    pub fn is_unusable_snapshot(&self) -> bool {
-        match self {
-            Error::Corrupt(_) => true,
-            Error::Disk(error) => error.is_damage(),
-            Error::Index(_) | Error::DiskFull | Error::Store(_) => false,
-        }
-    }
-}
+use crate::snapshot::build::hint::Hint;
+use crate::snapshot::build::{BuildError, StoreBuilder};
 
 /// Installs the snapshot in the spool file if it is committed and the index is older or quarantined, and then
 /// removes the spool file.
@@ -59,9 +28,9 @@ impl Error {
 ///
 /// # Errors
 ///
-/// Returns an [`Error`] if the snapshot is corrupt or the index cannot be read or written. The spool file is
+/// Returns a [`BuildError`] if the snapshot is corrupt or the index cannot be read or written. The spool file is
 /// kept in that case.
-pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>, Error> {
+pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>, BuildError> {
     let Some((_, len)) = disk.list()?.into_iter().find(|(file, _)| *file == FileName::Incoming) else {
         return Ok(None);
     };
@@ -69,16 +38,16 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
         None => None,
         Some((header, next_offset)) if quarantine::is_active(disk)? => {
             let mut staged = StagedIndex::new(disk)?;
-            let opened = pager::open_for_rebuild(&mut staged, limits).map_err(Error::Index)?;
+            let opened = pager::open_for_rebuild(&mut staged, limits).map_err(BuildError::Index)?;
             build_store(&mut staged, next_offset..len, &header, opened.writer)?;
             quarantine::require_verification(disk)?;
             quarantine::finish(disk)?;
             Some(header.applied.index)
         }
         Some((header, next_offset)) => {
-            let opened = pager::open_for_rebuild(disk, limits).map_err(Error::Index)?;
+            let opened = pager::open_for_rebuild(disk, limits).map_err(BuildError::Index)?;
             let found =
-                CheckpointMeta::from_index(&opened).map_err(|error| Error::Store(error.to_string()))?;
+                CheckpointMeta::from_index(&opened).map_err(|error| BuildError::Store(error.to_string()))?;
             let current_index = found.map_or(0, |payload| payload.applied.index);
             let index = header.applied.index;
             if index > current_index {
@@ -98,8 +67,8 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
 ///
 /// # Errors
 ///
-/// Returns [`Error::Disk`] if the file cannot be removed.
-pub fn discard(disk: &mut dyn Disk) -> Result<(), Error> {
+/// Returns [`BuildError::Disk`] if the file cannot be removed.
+pub fn discard(disk: &mut dyn Disk) -> Result<(), BuildError> {
     disk.run(deletion::remove(FileName::Incoming, Evidence::UnfinishedCopy))?;
     Ok(())
 }
@@ -109,7 +78,7 @@ pub fn discard(disk: &mut dyn Disk) -> Result<(), Error> {
 ///
 /// Chunk boundaries are followed from the start of the file. Checking only the last bytes would be wrong,
 /// because rows and hints contain client data, which can look like a commit chunk.
-fn committed_header(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<SnapshotHeader>, u64)>, Error> {
+fn committed_header(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<SnapshotHeader>, u64)>, BuildError> {
     let (mut last, mut at) = (0, 0);
     while at + PREFIX_LEN as u64 <= len {
         let rest = SnapshotChunk::body_len(&read_prefix(disk, at)?);
@@ -127,13 +96,13 @@ fn committed_header(disk: &mut dyn Disk, len: u64) -> Result<Option<(Box<Snapsho
     }
     match read_chunk(disk, 0, len)? {
         (SnapshotChunk::Header(header), next_offset) => Ok(Some((header, next_offset))),
-        _ => Err(Error::Corrupt("the spool file does not start with a header".into())),
+        _ => Err(BuildError::Corrupt("the spool file does not start with a header".into())),
     }
 }
 
 /// Reads the chunk at offset `at`, and returns it with the offset of the next chunk.
-fn read_chunk(disk: &mut dyn Disk, at: u64, len: u64) -> Result<(SnapshotChunk, u64), Error> {
-    let corrupt = || Error::Corrupt(format!("invalid chunk at offset {at} of {}", FileName::Incoming));
+fn read_chunk(disk: &mut dyn Disk, at: u64, len: u64) -> Result<(SnapshotChunk, u64), BuildError> {
+    let corrupt = || BuildError::Corrupt(format!("invalid chunk at offset {at} of {}", FileName::Incoming));
     if at + PREFIX_LEN as u64 > len {
         return Err(corrupt());
     }
@@ -156,26 +125,26 @@ fn build_store(
     mut rest: Range<u64>,
     header: &SnapshotHeader,
     writer: pager::Writer,
-) -> Result<(), Error> {
+) -> Result<(), BuildError> {
     let mut builder = StoreBuilder::begin(writer, header.watermark);
     let history_chunks = loop {
         let (chunk, next_offset) = read_chunk(disk, rest.start, rest.end)?;
         match chunk {
             SnapshotChunk::Hints(hints) => add_hints(&mut builder, &hints)?,
             SnapshotChunk::HistoryChunks(history_chunks) => break history_chunks,
-            _ => return Err(Error::Corrupt("the list of history chunks is missing".into())),
+            _ => return Err(BuildError::Corrupt("the list of history chunks is missing".into())),
         }
         rest.start = next_offset;
     };
     let lens: BTreeMap<FileName, u64> = disk.list()?.into_iter().collect();
     for info in &history_chunks {
         if lens.get(&info.file()).is_none_or(|len| len.saturating_sub(info.offset) < info.region.into()) {
-            return Err(Error::Corrupt(format!("{} is missing or too short", info.file())));
+            return Err(BuildError::Corrupt(format!("{} is missing or too short", info.file())));
         }
     }
     let (last_seq, last_main) = builder.last();
     if last_seq != header.last_seq || last_main > header.state.revision {
-        return Err(Error::Corrupt(format!(
+        return Err(BuildError::Corrupt(format!(
             "its last record {:?} does not match its header {:?}",
             builder.last(),
             header.state
@@ -188,9 +157,9 @@ fn build_store(
     index.finish(disk, &history_chunks, header.state, header.applied, &header.members)
 }
 
-fn add_hints(builder: &mut StoreBuilder, mut hints: &[u8]) -> Result<(), Error> {
+fn add_hints(builder: &mut StoreBuilder, mut hints: &[u8]) -> Result<(), BuildError> {
     while !hints.is_empty() {
-        let corrupt = || Error::Corrupt(format!("invalid hint after record {:?}", builder.last()));
+        let corrupt = || BuildError::Corrupt(format!("invalid hint after record {:?}", builder.last()));
         builder.add(Hint::decode_next(&mut hints).ok_or_else(corrupt)?)?;
     }
     Ok(())

@@ -2,8 +2,8 @@
 //! log.
 //!
 //! This module defines the format ([`chunk`]) and the follower's side. The follower writes what it receives
-//! to disk through a [`spool`], keeping a [`hint`] for each record. When the replica is reopened, [`install`]
-//! feeds the hints to [`build`], which creates the new index. `replica::snapshot` sends and receives the
+//! to disk through a [`spool`], keeping a hint for each record. When the replica is reopened, [`install`]
+//! feeds the hints to [`build`](super::build), which creates the new index. `replica::snapshot` sends and receives the
 //! messages.
 //!
 //! ```text
@@ -25,11 +25,8 @@
 //! failure before the new index's meta page is durable leaves the old state intact, and a spool without a
 //! `Commit` is discarded.
 
-pub mod build;
 pub mod chunk;
-pub mod hint;
 pub mod install;
-mod sort;
 pub mod spool;
 
 #[cfg(test)]

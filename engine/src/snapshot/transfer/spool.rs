@@ -9,9 +9,9 @@ use storage::disk::{Durability, FileName, Op};
 use storage::seeded;
 
 use super::chunk::{self, SnapshotChunk, SnapshotHeader};
-use super::hint::Hint;
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::Record;
+use crate::snapshot::build::hint::Hint;
 use crate::types::Seq;
 
 const FILE: FileName = FileName::Incoming;

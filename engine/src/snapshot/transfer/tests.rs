@@ -10,13 +10,14 @@ use storage::pager::{self, Limits};
 use storage::wal::EntryId;
 
 use super::chunk::PREFIX_LEN;
-use super::install::{Error, install};
+use super::install::install;
 use super::spool::{HINT_BUFFER_BYTES, Spool, Stage};
 use super::{SnapshotChunk, SnapshotHeader};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::mvcc::history::record::{self, Change, NewRecord};
 use crate::mvcc::history::{Config, History, HistoryError};
 use crate::mvcc::store::StoreState;
+use crate::snapshot::build::BuildError;
 use crate::types::{LeaseId, Revision, Seq};
 
 const RECORDS: u64 = 1000;
@@ -89,7 +90,7 @@ fn installation_on_a_full_disk_succeeds_once_space_is_freed() {
     let (_, mut disk) = receive(|at| at);
     let used: u64 = disk.list().unwrap().iter().map(|(_, len)| len).sum();
     disk.set_capacity(Some(used + (12 << 10)));
-    assert_eq!(install(&mut disk, LIMITS), Err(Error::DiskFull));
+    assert_eq!(install(&mut disk, LIMITS), Err(BuildError::DiskFull));
     disk.set_capacity(None);
     assert_eq!(install(&mut disk, LIMITS), Ok(Some(APPLIED.index)));
 }
@@ -108,7 +109,7 @@ fn misordered_records_missing_files_and_corrupt_hints_are_not_installed() {
     missing_file.run(Op::Remove { file: spool.files().nth(1).unwrap() }).unwrap();
     for mut disk in [receive(|at| if at == 500 { 499 } else { at }).1, corrupt, missing_file] {
         let outcome = install(&mut disk, LIMITS);
-        assert!(matches!(outcome, Err(Error::Corrupt(_))), "{outcome:?}");
+        assert!(matches!(outcome, Err(BuildError::Corrupt(_))), "{outcome:?}");
     }
 }
 

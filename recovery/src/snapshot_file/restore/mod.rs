@@ -24,9 +24,8 @@ use engine::mvcc::history::jump::JumpTable;
 use engine::mvcc::history::record::{self, Change, NewRecord, Record};
 use engine::mvcc::index::table::Table;
 use engine::mvcc::store::StoreState;
-use engine::snapshot::transfer::build::{NewIndex, StoreBuilder};
-use engine::snapshot::transfer::hint::Hint;
-use engine::snapshot::transfer::install;
+use engine::snapshot::build::hint::Hint;
+use engine::snapshot::build::{BuildError, NewIndex, StoreBuilder};
 use engine::types::{LeaseId, Member, Revision, Seq};
 use raft::ConfState;
 use storage::disk::mem::MemDisk;
@@ -63,20 +62,20 @@ pub enum Error {
     Image(#[from] read::Error),
     /// The history or the index could not be built.
     #[error("{}", store_error_message(.0))]
-    Store(#[from] install::Error),
+    Store(#[from] BuildError),
     /// The WAL could not be created.
     #[error(transparent)]
     Wal(RecoverError),
 }
 
 /// Describes an error of the store builder, whose own messages refer to a Raft snapshot.
-fn store_error_message(error: &install::Error) -> String {
+fn store_error_message(error: &BuildError) -> String {
     const DISK_FULL: &str = "cannot write the restored data: the disk is full";
     match error {
-        install::Error::DiskFull => DISK_FULL.to_owned(),
+        BuildError::DiskFull => DISK_FULL.to_owned(),
         // The failure of a queued write is reported by whichever operation comes next.
-        install::Error::Disk(error) if error.is_full() => DISK_FULL.to_owned(),
-        install::Error::Corrupt(reason) => read::Error::Corrupt(reason.clone()).to_string(),
+        BuildError::Disk(error) if error.is_full() => DISK_FULL.to_owned(),
+        BuildError::Corrupt(reason) => read::Error::Corrupt(reason.clone()).to_string(),
         error => error.to_string(),
     }
 }
@@ -109,7 +108,7 @@ pub fn restore(
     let voters = target.initial_members.iter().map(|initial_member| initial_member.id);
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
     let store_bytes = store.commit(&member_rows, applied, &members, disk)?;
-    disk.run(Op::Create { file: founding.file_name(), len: 0 }).map_err(install::Error::from)?;
+    disk.run(Op::Create { file: founding.file_name(), len: 0 }).map_err(BuildError::from)?;
     // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
     let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
     log.hard_state.term = BOOTSTRAP_TERM;
@@ -205,8 +204,7 @@ struct KeyImporter {
 impl KeyImporter {
     /// Begins an empty index on `disk`, for a store whose compaction revision is `compacted`.
     fn open(disk: &mut dyn Disk, compacted: Revision) -> Result<KeyImporter, Error> {
-        let opened =
-            pager::open_for_rebuild(disk, pager::Limits::default()).map_err(install::Error::Index)?;
+        let opened = pager::open_for_rebuild(disk, pager::Limits::default()).map_err(BuildError::Index)?;
         // Write through the page cache, because the clients of a restored cluster start by listing their
         // keys.
         let history = HistoryImporter::new(history::Config::default(), 1, Durability::Cached);
@@ -285,7 +283,7 @@ impl KeyImporter {
     /// Writes the history chunks that are complete.
     fn flush(&mut self, run: RunOp<'_>) -> Result<(), Error> {
         while let Some(op) = self.history.poll() {
-            run(op).map_err(|error| if error.is_full() { install::Error::DiskFull } else { error.into() })?;
+            run(op).map_err(|error| if error.is_full() { BuildError::DiskFull } else { error.into() })?;
         }
         Ok(())
     }

@@ -6,16 +6,16 @@
 //!
 //! The member's previous state is not touched until the checkpoint is durable; its files are deleted afterwards.
 
+pub mod hint;
+mod sort;
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-use storage::disk::{Disk, FileName};
-use storage::pager;
+use storage::disk::{Disk, DiskError, FileName};
+use storage::pager::{self, PagerError};
 use storage::wal::EntryId;
 
-use super::hint::Hint;
-use super::install::Error;
-use super::sort::{BATCH_BYTES, Run, Sorter};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::lease::record as lease;
 use crate::mvcc::hash::parts::{PartsEncoder, RecordPart};
@@ -27,6 +27,39 @@ use crate::mvcc::index::{Index, bulk};
 use crate::mvcc::reclaim::{self, ReclaimCheckpoint};
 use crate::mvcc::store::{self, StoreState};
 use crate::types::{LeaseId, Revision, Seq};
+use hint::Hint;
+use sort::{BATCH_BYTES, Run, Sorter};
+
+/// The reason why a new store could not be built, or a received Raft snapshot could not be installed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BuildError {
+    /// A file operation failed.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The index could not be opened or written.
+    #[error(transparent)]
+    Index(PagerError),
+    /// The disk cannot hold the new index next to the old state. Retry once there is free space.
+    #[error("cannot install the Raft snapshot: the disk is full. Free disk space to continue")]
+    DiskFull,
+    /// The member's existing checkpoint could not be read.
+    #[error("{0}")]
+    Store(String),
+    /// The snapshot is corrupt or inconsistent. The leader sends a Raft snapshot again once it has been discarded.
+    #[error("the received Raft snapshot is corrupt: {0}")]
+    Corrupt(String),
+}
+
+impl BuildError {
+    /// Returns whether the received files are corrupt or unreadable, so that the snapshot must be discarded.
+    pub fn is_unusable_snapshot(&self) -> bool {
+        match self {
+            BuildError::Corrupt(_) => true,
+            BuildError::Disk(error) => error.is_damage(),
+            BuildError::Index(_) | BuildError::DiskFull | BuildError::Store(_) => false,
+        }
+    }
+}
 
 /// Collects the newest version of each key for a new index.
 pub struct StoreBuilder {
@@ -69,12 +102,12 @@ impl StoreBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Corrupt`] if the record is out of order, or if it or an earlier record turns out to be
+    /// Returns [`BuildError::Corrupt`] if the record is out of order, or if it or an earlier record turns out to be
     /// obsolete. The builder is unusable afterwards.
-    pub fn add(&mut self, Hint { key, entry }: Hint<'_>) -> Result<(), Error> {
+    pub fn add(&mut self, Hint { key, entry }: Hint<'_>) -> Result<(), BuildError> {
         let KeyEntry { seq, modified: main, tombstone, .. } = entry;
         if seq <= self.last.0 || main < self.last.1 {
-            return Err(Error::Corrupt(format!(
+            return Err(BuildError::Corrupt(format!(
                 "record {seq} at revision {main} is out of order after {:?}",
                 self.last
             )));
@@ -102,8 +135,8 @@ impl StoreBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Corrupt`] if a record turns out to be obsolete.
-    pub fn build_index(self) -> Result<NewIndex, Error> {
+    /// Returns [`BuildError::Corrupt`] if a record turns out to be obsolete.
+    pub fn build_index(self) -> Result<NewIndex, BuildError> {
         let StoreBuilder { mut pages, keys, parts, has_leases, watermark, last } = self;
         let keys = keys.finish(|older, newer| supersede(older, newer, watermark))?;
         let mut tree = bulk::Builder::default();
@@ -126,7 +159,7 @@ impl StoreBuilder {
 }
 
 /// Replaces the encoded entry `kept` with `next`, which is that of the key's next record.
-fn supersede(kept: &mut Vec<u8>, next: &[u8], watermark: Revision) -> Result<(), Error> {
+fn supersede(kept: &mut Vec<u8>, next: &[u8], watermark: Revision) -> Result<(), BuildError> {
     let older = decode(kept);
     let mut newer = decode(next);
     // A tombstone exactly at the watermark is not obsolete, even if the same revision wrote the key again.
@@ -142,8 +175,8 @@ fn supersede(kept: &mut Vec<u8>, next: &[u8], watermark: Revision) -> Result<(),
     Ok(())
 }
 
-fn obsolete_record(KeyEntry { seq, modified, .. }: &KeyEntry, watermark: Revision) -> Error {
-    Error::Corrupt(format!(
+fn obsolete_record(KeyEntry { seq, modified, .. }: &KeyEntry, watermark: Revision) -> BuildError {
+    BuildError::Corrupt(format!(
         "record {seq} at revision {modified} should have been reclaimed at revision {watermark}"
     ))
 }
@@ -195,7 +228,7 @@ impl NewIndex {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::DiskFull`] if the index does not fit, and [`Error::Disk`] or [`Error::Index`] if a
+    /// Returns [`BuildError::DiskFull`] if the index does not fit, and [`BuildError::Disk`] or [`BuildError::Index`] if a
     /// disk operation fails.
     ///
     /// # Panics
@@ -208,7 +241,7 @@ impl NewIndex {
         state: StoreState,
         applied: EntryId,
         members: &IndexedConfState,
-    ) -> Result<(), Error> {
+    ) -> Result<(), BuildError> {
         assert!(state.revision >= self.last.1, "{state:?} is older than the last record {:?}", self.last);
         let segment = |(file, _): &(FileName, u64)| match file {
             FileName::History(segment) => Some(*segment),
@@ -239,9 +272,9 @@ impl NewIndex {
         let pages = self.index.pages_mut();
         pages.publish(root.page, pager::Tag::default());
         let mut checkpoint = pages.begin_checkpoint(&payload.encode());
-        checkpoint.write_and_map(disk, || {}).map_err(Error::Index)?;
+        checkpoint.write_and_map(disk, || {}).map_err(BuildError::Index)?;
         if !checkpoint.is_durable() {
-            return Err(Error::DiskFull);
+            return Err(BuildError::DiskFull);
         }
         Ok(())
     }
@@ -308,7 +341,7 @@ mod tests {
         records: &[(&str, i64, Option<i64>)],
         watermark: i64,
         batch_bytes: usize,
-    ) -> Result<NewIndex, Error> {
+    ) -> Result<NewIndex, BuildError> {
         let limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
         let writer = pager::open(&mut MemDisk::new(), None, limits).unwrap().writer;
         let mut builder = StoreBuilder::begin(writer, Revision(watermark));
@@ -333,7 +366,7 @@ mod tests {
         for batch_bytes in [0, BATCH_BYTES] {
             for last in [("a", 4, Some(0)), ("a", 5, Some(0)), ("a", 5, None), ("c", 4, None)] {
                 let records = [("a", 2, Some(0)), ("b", 3, Some(0)), last];
-                assert!(matches!(build(&records, 5, batch_bytes), Err(Error::Corrupt(_))), "{last:?}");
+                assert!(matches!(build(&records, 5, batch_bytes), Err(BuildError::Corrupt(_))), "{last:?}");
                 assert!(build(&records, 3, batch_bytes).is_ok(), "{last:?}");
             }
         }
