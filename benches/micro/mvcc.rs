@@ -11,7 +11,7 @@ use engine::apply::ApplyTask;
 use engine::auth::Principal;
 use engine::command::{self, RequestId};
 use engine::mvcc::history::record::{Change, NewRecord};
-use engine::mvcc::history::{Config, History};
+use engine::mvcc::history::{History, HistoryConfig};
 use engine::mvcc::index::{Index, Root};
 use engine::mvcc::range::Progress;
 use engine::mvcc::reclaim::Reclaim;
@@ -36,7 +36,7 @@ fn key(n: u64) -> Vec<u8> {
 }
 
 fn empty_history() -> History {
-    History::new(Config { cache_bytes: RESIDENT_BYTES, mapped_bytes: 0, ..Config::default() })
+    History::new(HistoryConfig { cache_bytes: RESIDENT_BYTES, mapped_bytes: 0, ..HistoryConfig::default() })
 }
 
 fn empty() -> Store<Writer> {

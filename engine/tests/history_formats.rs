@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use engine::mvcc::history::record::{Change, NewRecord};
-use engine::mvcc::history::{Config, History, HistoryMark};
+use engine::mvcc::history::{History, HistoryConfig, HistoryMark};
 use engine::types::{LeaseId, Revision, Seq};
 use storage::disk::Disk;
 use storage::disk::file::FileDisk;
@@ -23,7 +23,7 @@ const MARK: HistoryMark =
 fn write_fixture(root: &Path) {
     let _ = std::fs::remove_dir_all(root);
     let mut disk = FileDisk::open(root).unwrap();
-    let mut history = History::new(Config::default());
+    let mut history = History::new(HistoryConfig::default());
     let put = |main, sub, prev, key: &'static [u8], value: &'static [u8], version| {
         let change = Change::Put { value, created: Revision(2), version, lease: LeaseId::NONE };
         NewRecord { main: Revision(main), sub, prev, key, change }
@@ -50,7 +50,7 @@ fn open_copy(name: &str) -> Result<History, String> {
         let entry = entry.unwrap();
         std::fs::copy(entry.path(), scratch.join("history").join(entry.file_name())).unwrap();
     }
-    let opened = History::open(Config::default(), Vec::new(), MARK, Vec::new(), &mut disk);
+    let opened = History::open(HistoryConfig::default(), Vec::new(), MARK, Vec::new(), &mut disk);
     std::fs::remove_dir_all(&scratch).unwrap();
     opened.map_err(|error| error.to_string())
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine::watch::WatchConfig;
 use net::grpc;
 
 use crate::jwt::Jwt;
@@ -43,7 +44,7 @@ pub struct Config {
     /// The latest reading of the wall clock.
     pub clock: WallClock,
     /// Settings of the watch engine.
-    pub watch: engine::watch::Config,
+    pub watch: WatchConfig,
     /// How long the member may be without a leader before it ends the streams that require one.
     pub no_leader_timeout: Duration,
     /// Whether the common name of a client certificate identifies the user (`--client-cert-auth`).

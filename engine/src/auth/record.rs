@@ -23,7 +23,7 @@ const USER: u8 = b'u';
 const ROLE: u8 = b'r';
 
 /// An encoded row: its key and its value.
-pub type Row = (Vec<u8>, Vec<u8>);
+pub type EncodedAuthRow = (Vec<u8>, Vec<u8>);
 
 /// A decoded row of the auth table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Auth {
     }
 
     /// Encodes the state as rows. The default state has no rows.
-    pub fn rows(&self) -> Vec<Row> {
+    pub fn rows(&self) -> Vec<EncodedAuthRow> {
         let mut rows = Vec::new();
         if *self != Auth::default() {
             rows.push((vec![STATE], self.encode_state()));

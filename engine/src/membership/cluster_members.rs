@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::MemberChange;
 use super::attributes::ClusterAttributes;
-use super::record::Row;
+use super::record::MemberRow;
 use crate::error::ApiError;
 use crate::types::{Member, MemberId};
 
@@ -20,13 +20,13 @@ pub struct ClusterMembers {
 
 impl ClusterMembers {
     /// Builds the membership from the decoded rows of the member table.
-    pub fn from_rows(rows: Vec<Row>) -> ClusterMembers {
+    pub fn from_rows(rows: Vec<MemberRow>) -> ClusterMembers {
         let mut membership = ClusterMembers::default();
         for row in rows {
             match row {
-                Row::Member(member) => drop(membership.members.insert(member.id, member)),
-                Row::Removed(id) => drop(membership.removed.insert(id)),
-                Row::Cluster(attributes) => membership.attributes = attributes,
+                MemberRow::Member(member) => drop(membership.members.insert(member.id, member)),
+                MemberRow::Removed(id) => drop(membership.removed.insert(id)),
+                MemberRow::Cluster(attributes) => membership.attributes = attributes,
             }
         }
         membership
@@ -155,11 +155,11 @@ impl ClusterMembers {
     }
 
     /// Returns the row that `change` has affected. `self` must be the result of that change.
-    pub fn changed_row(&self, change: &MemberChange) -> Row {
+    pub fn changed_row(&self, change: &MemberChange) -> MemberRow {
         match (change, self.get(change.id())) {
-            (MemberChange::SetCluster { .. }, _) => Row::Cluster(self.attributes),
-            (_, Some(member)) => Row::Member(member.clone()),
-            (_, None) => Row::Removed(change.id()),
+            (MemberChange::SetCluster { .. }, _) => MemberRow::Cluster(self.attributes),
+            (_, Some(member)) => MemberRow::Member(member.clone()),
+            (_, None) => MemberRow::Removed(change.id()),
         }
     }
 }
@@ -176,8 +176,9 @@ mod tests {
     }
 
     fn membership() -> ClusterMembers {
-        let mut rows: Vec<Row> = [1, 2, 3].map(|id| Row::Member(member(MemberId(id), id == 3))).to_vec();
-        rows.push(Row::Removed(MemberId(9)));
+        let mut rows: Vec<MemberRow> =
+            [1, 2, 3].map(|id| MemberRow::Member(member(MemberId(id), id == 3))).to_vec();
+        rows.push(MemberRow::Removed(MemberId(9)));
         ClusterMembers::from_rows(rows)
     }
 
@@ -226,12 +227,12 @@ mod tests {
     #[test]
     fn change_affects_one_row() {
         let row = |change: MemberChange| membership().with_change(&change).changed_row(&change);
-        assert_eq!(row(MemberChange::Promote(MemberId(3))), Row::Member(member(MemberId(3), false)));
-        assert_eq!(row(MemberChange::Remove(MemberId(1))), Row::Removed(MemberId(1)));
+        assert_eq!(row(MemberChange::Promote(MemberId(3))), MemberRow::Member(member(MemberId(3), false)));
+        assert_eq!(row(MemberChange::Remove(MemberId(1))), MemberRow::Removed(MemberId(1)));
         let attributes = ClusterAttributes::default();
         assert_eq!(
             row(MemberChange::SetCluster { proposer: MemberId(1), attributes }),
-            Row::Cluster(attributes)
+            MemberRow::Cluster(attributes)
         );
     }
 }

@@ -89,7 +89,7 @@ fn quorum(voters: usize) -> usize {
 mod tests {
     use super::PeerHealth::{Down, Healthy, RecentlyUp, Stuck};
     use super::*;
-    use crate::membership::record::Row;
+    use crate::membership::record::MemberRow;
 
     /// Runs [`check`] with member 1 as the leader. `members` lists the name and health of members 1, 2 and so
     /// on. An empty name means that the member has never started, and a name ending in `?` marks a learner.
@@ -97,7 +97,12 @@ mod tests {
         let row = |(nth, (name, _)): (usize, &(&str, PeerHealth))| {
             let is_learner = name.ends_with('?');
             let id = nth as u64 + 1;
-            Row::Member(Member { id: MemberId(id), name: (*name).into(), is_learner, ..Member::default() })
+            MemberRow::Member(Member {
+                id: MemberId(id),
+                name: (*name).into(),
+                is_learner,
+                ..Member::default()
+            })
         };
         let membership = ClusterMembers::from_rows(members.iter().enumerate().map(row).collect());
         check(&membership, change, |id| members.get(id.0 as usize - 1).map_or(Down, |(_, health)| *health))

@@ -25,7 +25,7 @@ pub const CLUSTER_KEY: [u8; 8] = [0; 8];
 
 /// A decoded row of the member table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Row {
+pub enum MemberRow {
     /// A current member.
     Member(Member),
     /// The ID of a removed member.
@@ -34,22 +34,22 @@ pub enum Row {
     Cluster(ClusterAttributes),
 }
 
-impl Row {
+impl MemberRow {
     /// Returns the key of the row.
     pub fn key(&self) -> [u8; 8] {
         match self {
-            Row::Member(member) => member.id.0.to_be_bytes(),
-            Row::Removed(id) => id.0.to_be_bytes(),
-            Row::Cluster(_) => CLUSTER_KEY,
+            MemberRow::Member(member) => member.id.0.to_be_bytes(),
+            MemberRow::Removed(id) => id.0.to_be_bytes(),
+            MemberRow::Cluster(_) => CLUSTER_KEY,
         }
     }
 
     /// Encodes the value of the row.
     pub fn encode(&self) -> Vec<u8> {
         let (state, member) = match self {
-            Row::Member(member) => (if member.is_learner { LEARNER } else { VOTER }, member),
-            Row::Removed(_) => (REMOVED, &Member::default()),
-            Row::Cluster(attributes) => {
+            MemberRow::Member(member) => (if member.is_learner { LEARNER } else { VOTER }, member),
+            MemberRow::Removed(_) => (REMOVED, &Member::default()),
+            MemberRow::Cluster(attributes) => {
                 let mut out = vec![FORMAT, CLUSTER, 0, 0];
                 attributes.encode(&mut out);
                 return out;
@@ -61,16 +61,16 @@ impl Row {
     }
 
     /// Decodes a row of the member table. Returns `None` if it is malformed.
-    pub fn parse(key: &[u8], value: &[u8]) -> Option<Row> {
+    pub fn parse(key: &[u8], value: &[u8]) -> Option<MemberRow> {
         let id = MemberId(u64::from_be_bytes(key.try_into().ok()?));
         let (&[FORMAT, state, 0, 0], rest) = value.split_first_chunk()? else { return None };
         if state == CLUSTER && key == CLUSTER_KEY {
-            return ClusterAttributes::parse(rest).map(Row::Cluster);
+            return ClusterAttributes::parse(rest).map(MemberRow::Cluster);
         }
         let member = parse_attributes(rest)?;
         match state {
-            VOTER | LEARNER => Some(Row::Member(Member { id, is_learner: state == LEARNER, ..member })),
-            REMOVED => (member == Member::default()).then_some(Row::Removed(id)),
+            VOTER | LEARNER => Some(MemberRow::Member(Member { id, is_learner: state == LEARNER, ..member })),
+            REMOVED => (member == Member::default()).then_some(MemberRow::Removed(id)),
             _ => None,
         }
     }
@@ -138,20 +138,20 @@ mod tests {
             is_learner: true,
         };
         let blank = Member { id: MemberId(u64::MAX), ..Member::default() };
-        for row in [Row::Member(member), Row::Member(blank), Row::Removed(MemberId(7))] {
+        for row in [MemberRow::Member(member), MemberRow::Member(blank), MemberRow::Removed(MemberId(7))] {
             let (key, value) = (row.key(), row.encode());
-            assert_eq!(Row::parse(&key, &value), Some(row.clone()));
+            assert_eq!(MemberRow::parse(&key, &value), Some(row.clone()));
             for len in 0..value.len() {
-                assert_eq!(Row::parse(&key, &value[..len]), None, "{row:?} truncated to {len} bytes");
+                assert_eq!(MemberRow::parse(&key, &value[..len]), None, "{row:?} truncated to {len} bytes");
             }
-            assert_eq!(Row::parse(&key[1..], &value), None);
-            assert_eq!(Row::parse(&key, &[&value[..], b"x"].concat()), None);
+            assert_eq!(MemberRow::parse(&key[1..], &value), None);
+            assert_eq!(MemberRow::parse(&key, &[&value[..], b"x"].concat()), None);
             for at in 0..4 {
                 let mut other = value.clone();
                 other[at] = 9;
-                assert_eq!(Row::parse(&key, &other), None, "{row:?} with byte {at} changed");
+                assert_eq!(MemberRow::parse(&key, &other), None, "{row:?} with byte {at} changed");
             }
         }
-        assert_eq!(Row::parse(&[0; 8], &[1, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255]), None);
+        assert_eq!(MemberRow::parse(&[0; 8], &[1, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255]), None);
     }
 }

@@ -9,7 +9,7 @@ use storage::{pager, wal};
 use super::CheckSchedule;
 use crate::membership::attributes::Founding;
 use crate::membership::version::VersionSupport;
-use crate::mvcc::history;
+use crate::mvcc::history::HistoryConfig;
 use crate::types::Member;
 
 /// Lower bound of [`Config::stuck_timeout`]. A short election timeout does not make a disk any faster.
@@ -88,7 +88,7 @@ pub struct Config {
     /// not limit how far applying falls behind.
     pub follower_log_bytes_max: u64,
     /// The configuration of the history files.
-    pub history: history::Config,
+    pub history: HistoryConfig,
     /// Maximum bytes of history that may wait to be written. Above this limit, proposing and applying pause.
     pub history_unwritten_max: usize,
     /// The memory and file size limits of the index.
@@ -163,7 +163,7 @@ impl Config {
             catch_up_wal_bytes: 2 << 30,
             pending_write_bytes_max: 8 << 20,
             follower_log_bytes_max: 32 << 20,
-            history: history::Config::default(),
+            history: HistoryConfig::default(),
             history_unwritten_max: 64 << 20,
             index_limits: pager::Limits::default(),
             locks_index: false,

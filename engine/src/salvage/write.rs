@@ -7,7 +7,7 @@ use storage::pager;
 
 use super::history::{REBUILT_SEGMENT, Version};
 use super::{PLACEHOLDER, Salvage};
-use crate::mvcc::history;
+use crate::mvcc::history::HistoryConfig;
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
@@ -26,7 +26,7 @@ impl Salvage {
         source: &mut dyn Disk,
         mut target: Option<&mut dyn Disk>,
         index_limits: pager::Limits,
-        history_config: history::Config,
+        history_config: HistoryConfig,
         first_segment: u64,
         on_progress: OnProgress<'_>,
     ) -> Result<(), BuildError> {

@@ -1,7 +1,7 @@
 //! Bounds the memory of all queues of a thread together.
 //!
 //! A queue saves its watchers the search for their events, but it holds nothing that the history lacks. When
-//! the queues exceed [`Config::total_queued_max`](super::Config::total_queued_max), the streams with the
+//! the queues exceed [`WatchConfig::total_queued_max`](super::WatchConfig::total_queued_max), the streams with the
 //! oldest events give theirs up, and keep one position for each watcher. The rule does not depend on why a
 //! stream is behind. A stream that keeps up has only recent events, so it is the last to lose its queue.
 

@@ -74,7 +74,7 @@ pub use watcher::{CreateRequest, Filter, Options};
 
 /// Limits and intervals of the watch state machine.
 #[derive(Clone, Copy, Debug)]
-pub struct Config {
+pub struct WatchConfig {
     /// Interval between periodic progress notifications. It must not be zero.
     pub progress_interval: Duration,
     /// Maximum number of event responses queued on one stream. A watcher whose event does not fit becomes
@@ -89,9 +89,9 @@ pub struct Config {
     pub lag: LagLimits,
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config {
+impl Default for WatchConfig {
+    fn default() -> WatchConfig {
+        WatchConfig {
             progress_interval: Duration::from_secs(600),
             queue_max: 4096,
             total_queued_max: 128 << 10,
@@ -138,7 +138,7 @@ pub struct WatchCounts {
 /// Methods that take a [`StreamId`] may panic if that stream has been closed.
 #[derive(Debug)]
 pub struct Watchers {
-    config: Config,
+    config: WatchConfig,
     streams: Vec<Option<Stream>>,
     free_streams: Vec<u32>,
     table: WatcherTable,
@@ -186,7 +186,7 @@ const OLDEST_CACHE_TTL: Duration = Duration::from_millis(10);
 
 impl Watchers {
     /// Creates a state machine without streams.
-    pub fn new(config: Config) -> Watchers {
+    pub fn new(config: WatchConfig) -> Watchers {
         Watchers {
             config,
             streams: Vec::new(),

@@ -32,7 +32,7 @@ use crate::types::{Revision, Seq};
 const SKIPS: (usize, usize) = (8, 512);
 
 /// The unsynced watchers divide this many skips for each item of
-/// [`Config::total_queued_max`](super::Config::total_queued_max) among them, within the bounds of [`SKIPS`].
+/// [`WatchConfig::total_queued_max`](super::WatchConfig::total_queued_max) among them, within the bounds of [`SKIPS`].
 const SKIPS_PER_QUEUE_ITEM: usize = 4;
 
 /// The watchers that continue at the same record.

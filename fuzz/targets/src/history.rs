@@ -4,7 +4,7 @@
 use engine::mvcc::history::chunk::{ActiveChunk, RecordTable};
 use engine::mvcc::history::directory::ChunkInfo;
 use engine::mvcc::history::record::{Change, NewRecord, Record};
-use engine::mvcc::history::{Config, History, HistoryMark};
+use engine::mvcc::history::{History, HistoryConfig, HistoryMark};
 use engine::types::{LeaseId, Revision, Seq};
 use engine::wire::KeyValue;
 use storage::disk::FileName;
@@ -79,8 +79,12 @@ fn open_edited_chunk(mut input: Input<'_>, repair: bool) {
     };
     let mut disk = MemDisk::new();
     disk.put(FileName::History(0), bytes);
-    let config =
-        Config { segment_bytes: 1 << 20, cache_bytes: 0, mapped_bytes: 1 << 20, ..Config::default() };
+    let config = HistoryConfig {
+        segment_bytes: 1 << 20,
+        cache_bytes: 0,
+        mapped_bytes: 1 << 20,
+        ..HistoryConfig::default()
+    };
     let Ok(history) = History::open(config, Vec::new(), mark, Vec::new(), &mut disk) else { return };
     for seq in (1..=RECORDS).map(Seq) {
         let _ = history.records().record(seq).map(|record| record.map(|record| record.fields()));

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use engine::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use engine::membership::change::MemberProposal;
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::mvcc::index::Root;
 use engine::mvcc::index::entry::KeyEntry;
 use engine::replica::open::open;
@@ -41,7 +41,7 @@ pub fn target(data: &[u8]) {
         1 => {
             let _ = CheckpointMeta::decode(input.0);
             let _ = IndexedConfState::decode(input.0);
-            let _ = input.0.split_at_checked(8).map(|(key, value)| Row::parse(key, value));
+            let _ = input.0.split_at_checked(8).map(|(key, value)| MemberRow::parse(key, value));
             let change = ConfChange::decode(&Bytes::copy_from_slice(input.0));
             let _ = change.map(|change| MemberProposal::decode(&change));
             let _ = KeyEntry::decode(input.0);

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use engine::mvcc::history;
+use engine::mvcc::history::{self, HistoryConfig};
 use engine::replica::open::{OpenedReplica, open};
 use engine::replica::{CallId, Config, Event, Replica};
 use engine::request::{Put, Write};
@@ -24,12 +24,12 @@ pub fn config() -> Config {
     let mut config = Config::new(IDENTITY.cluster, IDENTITY.member, 1);
     config.request_bytes_max = 16 << 10;
     config.wal = log_config();
-    config.history = history::Config {
+    config.history = HistoryConfig {
         segment_bytes: 256 << 10,
         chunk_bytes: 256 << 10,
         cache_bytes: 0,
         mapped_bytes: 256 << 10,
-        ..history::Config::default()
+        ..HistoryConfig::default()
     };
     config.index_limits = Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
     config

@@ -17,7 +17,7 @@
 //! second cluster. The list is empty for a member that joined an existing cluster.
 
 use bytes::{Buf, BufMut};
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::types::{Member, MemberId};
 
 const MAGIC: [u8; 8] = *b"KONTIKI\0";
@@ -89,7 +89,7 @@ impl Identity {
         bytes.put_u64_le(self.cluster_id);
         bytes.put_u64_le(self.member_id.0);
         for member in &self.initial_members {
-            let row = Row::Member(member.clone()).encode();
+            let row = MemberRow::Member(member.clone()).encode();
             bytes.put_u64_le(member.id.0);
             bytes.put_u32_le(row.len() as u32);
             bytes.put_slice(&row);
@@ -132,7 +132,7 @@ fn decode_members(mut bytes: &[u8]) -> Option<Vec<Member>> {
     while !bytes.is_empty() {
         let (id, len) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u32_le().ok()?);
         let (row, rest) = bytes.split_at_checked(len as usize)?;
-        let Row::Member(member) = Row::parse(&id.to_be_bytes(), row)? else { return None };
+        let MemberRow::Member(member) = MemberRow::parse(&id.to_be_bytes(), row)? else { return None };
         members.push(member);
         bytes = rest;
     }

@@ -7,6 +7,7 @@ use engine::membership::attributes::{Founding, FoundingId, Origin};
 use engine::mvcc::history::cold::AMPLE_MEMORY_BYTES;
 use engine::replica;
 use engine::types::{Member, MemberId};
+use engine::watch::WatchConfig;
 use net::gocompat::url::Url;
 use net::grpc;
 use peer::connections::Timeouts;
@@ -217,9 +218,9 @@ pub(super) fn dispatcher_config(
         etcd_version: config.etcd_version,
         quota_bytes: config.quota_backend_bytes.map_or(0, |bytes| bytes as i64),
         clock: wall_clock(),
-        watch: engine::watch::Config {
+        watch: WatchConfig {
             progress_interval: config.watch_progress_notify_interval,
-            ..engine::watch::Config::default()
+            ..WatchConfig::default()
         },
         input_units: service::Config::INPUT_UNITS,
         // etcd looks once per election timeout, and acts on the third look without a leader. This is its minimum.

@@ -372,7 +372,7 @@ fn merge_urls(members: &ClusterMembers, announced: &mut PeerUrls) -> PeerUrls {
 
 #[cfg(test)]
 mod tests {
-    use engine::membership::record::Row;
+    use engine::membership::record::MemberRow;
 
     use super::*;
 
@@ -384,11 +384,11 @@ mod tests {
     /// committed.
     #[test]
     fn announced_urls_are_tried_after_those_in_the_membership() {
-        let member = |id, url| Row::Member(Member { id, peer_urls: urls(&[url]), ..Member::default() });
+        let member = |id, url| MemberRow::Member(Member { id, peer_urls: urls(&[url]), ..Member::default() });
         let members = ClusterMembers::from_rows(vec![
             member(MemberId(1), "http://a:1"),
             member(MemberId(2), "http://b:1"),
-            Row::Removed(MemberId(3)),
+            MemberRow::Removed(MemberId(3)),
         ]);
         let announced = [(1, "http://a:1"), (2, "http://b:2"), (3, "http://c:1"), (4, "http://d:1")];
         let mut announced: PeerUrls = announced.map(|(id, url)| (MemberId(id), urls(&[url]))).into();
@@ -405,7 +405,7 @@ mod tests {
     #[test]
     fn url_without_tls_is_not_dialled_once_the_membership_has_none() {
         let member = Member { id: MemberId(1), peer_urls: urls(&["https://a:1"]), ..Member::default() };
-        let members = ClusterMembers::from_rows(vec![Row::Member(member)]);
+        let members = ClusterMembers::from_rows(vec![MemberRow::Member(member)]);
         let mut announced: PeerUrls = [(MemberId(1), urls(&["http://a:1", "https://a:2"]))].into();
         assert_eq!(merge_urls(&members, &mut announced)[&MemberId(1)], urls(&["https://a:1", "https://a:2"]));
     }

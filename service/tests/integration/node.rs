@@ -15,6 +15,7 @@ use engine::replica::message::Message as PeerMessage;
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
 use engine::types::MemberId;
+use engine::watch::WatchConfig;
 use net::grpc;
 use net::h2;
 use prost::Message;
@@ -231,7 +232,7 @@ impl Node {
                 etcd_version: ETCD_VERSION.get(),
                 quota_bytes: 2 << 30,
                 clock: service::WallClock { at: now, unix_seconds: 1_800_000_000 },
-                watch: engine::watch::Config::default(),
+                watch: WatchConfig::default(),
                 input_units: INPUT_UNITS.get(),
                 no_leader_timeout: Duration::from_secs(3),
                 client_cert_auth: true,

@@ -17,6 +17,7 @@ use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, CallId, Replica, open};
 use engine::request::Write;
 use engine::types::MemberId;
+use engine::watch::WatchConfig;
 use net::{grpc, h2};
 use service::forward::{RequestBatch, ResponseBatch};
 use service::rpc::{concurrency, request_key};
@@ -300,7 +301,7 @@ fn new_dispatcher(now: Instant, memory: &Arc<ClientMemory>) -> Dispatcher {
         etcd_version: EtcdVersion::NEWEST,
         quota_bytes: 2 << 30,
         clock: service::WallClock { at: now, unix_seconds: 0 },
-        watch: engine::watch::Config::default(),
+        watch: WatchConfig::default(),
         input_units: service::Config::INPUT_UNITS,
         no_leader_timeout: Duration::from_secs(3),
         client_cert_auth: false,

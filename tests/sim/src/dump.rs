@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use engine::membership::ClusterMembers;
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::hash::parts::{self, HashPart, Predecessor, RecordPart};
 use engine::mvcc::hash::rows::BucketRow;
@@ -269,7 +269,7 @@ fn check_members(replica: &Replica) -> Result<u64, DumpError> {
     let mut rows = Vec::new();
     let mut found = view.index.rows(Table::Member, &[]);
     while let Some((key, value)) = found.next().map_err(CacheMiss::from)? {
-        let row = Row::parse(key, &value);
+        let row = MemberRow::parse(key, &value);
         rows.push(row.ok_or_else(|| {
             DumpError::Violation(format!("the member row with key {key:?} is malformed: {value:?}"))
         })?);

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::mvcc::history;
+use engine::mvcc::history::HistoryConfig;
 use engine::replica::CheckSchedule;
 use engine::replica::Config;
 use engine::types::MemberId;
-use engine::watch;
+use engine::watch::WatchConfig;
 use net::{grpc, h2};
 use service::version::EtcdVersion;
 use service::{ClientMemory, WallClock};
@@ -57,7 +57,7 @@ pub struct Settings {
     seal_after: Duration,
     checkpoint_entries: u64,
     checkpoint_idle: Duration,
-    history: history::Config,
+    history: HistoryConfig,
     history_unwritten_max: Option<usize>,
     /// The divisor of the grants of the foreground class.
     foreground_divisor: u32,
@@ -128,13 +128,7 @@ impl Settings {
                 let chunk_bytes = [4 << 10, 16 << 10, 256 << 10][rng.below(3) as usize];
                 let (cache_bytes, mapped_bytes) =
                     [(0, 0), (16 << 10, 256 << 10), (256 << 10, 64 << 20)][rng.below(3) as usize];
-                history::Config {
-                    segment_bytes,
-                    chunk_bytes,
-                    cache_bytes,
-                    mapped_bytes,
-                    ..Default::default()
-                }
+                HistoryConfig { segment_bytes, chunk_bytes, cache_bytes, mapped_bytes, ..Default::default() }
             },
             history_unwritten_max: None,
             foreground_divisor: [4096, 1000, 1][rng.below(3) as usize],
@@ -357,7 +351,7 @@ impl Settings {
     }
 
     /// Returns the configuration that the dispatchers of a process share. `now` is the time of its start.
-    pub fn service_config(&self, now: Instant, watch: watch::Config) -> service::Config {
+    pub fn service_config(&self, now: Instant, watch: WatchConfig) -> service::Config {
         let http = h2::Config::default();
         service::Config {
             grpc: grpc::Config {

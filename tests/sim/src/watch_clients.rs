@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::replica::Replica;
-use engine::watch;
+use engine::watch::{self, WatchConfig};
 use net::pb::etcdserverpb::watch_create_request::FilterType;
 use net::pb::etcdserverpb::watch_request::RequestUnion;
 use net::pb::etcdserverpb::{self as pb};
@@ -41,7 +41,7 @@ pub struct WatchClients {
     rng: Pcg,
     clients: Vec<Client>,
     /// The watch configuration of the node's processes.
-    pub config: watch::Config,
+    pub config: WatchConfig,
     /// Whether the clients read everything and send no new requests.
     pub is_draining: bool,
     /// Whether the clients do not reconnect.
@@ -69,10 +69,10 @@ impl WatchClients {
     pub fn new(seed: u64) -> WatchClients {
         let mut rng = Pcg::new(seed ^ 0x3a7c);
         let progress_ms_max = [20, 2_000, 20_000][rng.below(3) as usize];
-        let config = watch::Config {
+        let config = WatchConfig {
             progress_interval: Duration::from_millis(1 + rng.below(progress_ms_max)),
             queue_max: 1 + rng.below(12) as usize,
-            total_queued_max: [2, 8, watch::Config::default().total_queued_max]
+            total_queued_max: [2, 8, WatchConfig::default().total_queued_max]
                 [Pcg::new(seed ^ 0x70a1).below(3) as usize],
             batch_revisions_max: 1 + rng.below(5) as u32,
             // Simulated clients stall for longer than the production limit allows, so raise the limit.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
 use engine::types::MemberId;
+use engine::watch::WatchConfig;
 use load::{INDEXED_HEADER_BLOCK, first_header_block};
 use net::{grpc, h2};
 use service::forward::{RequestBatch, ResponseBatch};
@@ -136,7 +137,7 @@ impl Member {
                 etcd_version: EtcdVersion::NEWEST,
                 quota_bytes: 2 << 30,
                 clock: service::WallClock { at: now, unix_seconds: 0 },
-                watch: engine::watch::Config::default(),
+                watch: WatchConfig::default(),
                 input_units: service::Config::INPUT_UNITS,
                 no_leader_timeout: Duration::from_secs(3),
                 client_cert_auth: false,

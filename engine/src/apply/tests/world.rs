@@ -14,7 +14,7 @@ use crate::auth::Principal;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
-use crate::mvcc::history::{Config, History};
+use crate::mvcc::history::{History, HistoryConfig};
 use crate::mvcc::index::tests::pages::{Random, TestPages};
 use crate::mvcc::index::{Index, Root};
 use crate::mvcc::range::{self, Progress, RangeTask};
@@ -69,12 +69,12 @@ impl World {
         chunk_bytes: usize,
     ) -> World {
         let index = Index::new(TestPages::new(), Root::EMPTY);
-        let history = History::new(Config {
+        let history = History::new(HistoryConfig {
             segment_bytes: 4 * chunk_bytes as u64,
             chunk_bytes,
             cache_bytes: resident_bytes.min(chunk_bytes),
             mapped_bytes: resident_bytes,
-            ..Config::default()
+            ..HistoryConfig::default()
         });
         let store = Store::new(index, history, StoreState::INITIAL, BTreeSet::new(), Reclaim::default());
         let (disk, random) = (MemDisk::default(), Random(seed));

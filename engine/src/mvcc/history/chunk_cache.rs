@@ -3,8 +3,8 @@
 //! A written chunk can be in memory in two ways, which are independent of each other:
 //!
 //! - The most recently written chunks are *cached*: they keep the buffer in which they were built, within
-//!   `Config::cache_bytes`. The kernel cannot reclaim this memory, so the budget is small.
-//! - Many more chunks are *mapped* from their segment files, within `Config::mapped_bytes`. This memory is
+//!   `HistoryConfig::cache_bytes`. The kernel cannot reclaim this memory, so the budget is small.
+//! - Many more chunks are *mapped* from their segment files, within `HistoryConfig::mapped_bytes`. This memory is
 //!   part of the kernel's page cache. It may have been read from the disk again at any time, so each access
 //!   verifies the record.
 //!

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use storage::disk::{BLOCK_SIZE, Durability, FileName, Op};
 
-use super::Config;
+use super::HistoryConfig;
 use super::chunk::PackedChunk;
 use super::directory::ChunkInfo;
 use super::record::Record;
@@ -23,7 +23,7 @@ const CHUNKS_PER_WRITE: usize = 4;
 /// The caller must perform the operations one at a time, in order.
 #[derive(Debug)]
 pub struct HistoryImporter {
-    config: Config,
+    config: HistoryConfig,
     durability: Durability,
     /// Segment number and offset of the next chunk.
     segment: u64,
@@ -42,7 +42,7 @@ impl HistoryImporter {
     /// `durability`.
     ///
     /// None of those segment files may exist yet.
-    pub fn new(config: Config, segment: u64, durability: Durability) -> HistoryImporter {
+    pub fn new(config: HistoryConfig, segment: u64, durability: Durability) -> HistoryImporter {
         let last = (Seq(0), Revision::INITIAL);
         HistoryImporter {
             config,

@@ -88,7 +88,7 @@ pub use rewrite::{ChunkReader, RecordSummary};
 
 /// Size limits of the history, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Config {
+pub struct HistoryConfig {
     /// Target size of a segment file. A new segment is started when the next chunk would exceed it.
     pub segment_bytes: u64,
     /// Size of a chunk, which must be a multiple of 4096. Only a chunk that starts with an oversized record
@@ -104,9 +104,9 @@ pub struct Config {
     pub memory_bytes: u64,
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config {
+impl Default for HistoryConfig {
+    fn default() -> HistoryConfig {
+        HistoryConfig {
             segment_bytes: 64 << 20,
             chunk_bytes: chunk::DEFAULT_CHUNK_BYTES,
             cache_bytes: 16 << 20,
@@ -151,7 +151,7 @@ pub struct ChunkAge {
 /// The writable history, which holds every version that has not been reclaimed. The replica thread owns it.
 #[derive(Debug)]
 pub struct History {
-    config: Config,
+    config: HistoryConfig,
     records: Records,
     /// Total size of all finished chunks, in bytes.
     finished_bytes: u64,
@@ -183,7 +183,7 @@ pub struct History {
 
 impl History {
     /// Creates an empty history.
-    pub fn new(config: Config) -> History {
+    pub fn new(config: HistoryConfig) -> History {
         History {
             config,
             records: Records { cold: ColdRecords::for_memory(config.memory_bytes), ..Records::default() },
@@ -223,7 +223,7 @@ impl History {
     ///
     /// Panics if `rows` overlap or are not in ascending order.
     pub fn open(
-        config: Config,
+        config: HistoryConfig,
         rows: Vec<ChunkInfo>,
         mark: HistoryMark,
         released_segments: Vec<u64>,

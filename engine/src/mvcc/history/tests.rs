@@ -65,7 +65,7 @@ fn read_with_loads<T>(
     panic!("the read still misses after 10,000 loads");
 }
 
-const SMALL: Config = Config {
+const SMALL: HistoryConfig = HistoryConfig {
     segment_bytes: 1 << 20,
     chunk_bytes: 256 << 10,
     cache_bytes: 256 << 10,
@@ -137,7 +137,7 @@ fn every_old_version_is_found_whether_resident_or_cold() {
 fn search_for_an_old_version_finishes_when_the_chain_is_larger_than_the_cache() {
     const VERSIONS: i64 = 100;
     let (mut history, mut files) =
-        (History::new(Config { cache_bytes: 0, mapped_bytes: 0, ..SMALL }), Files::default());
+        (History::new(HistoryConfig { cache_bytes: 0, mapped_bytes: 0, ..SMALL }), Files::default());
     let write = |history: &mut History, prev| {
         let main = history.last_main().next();
         // Version 2 gets no jump pointer, so the search has to visit every record.
@@ -273,7 +273,8 @@ fn one_load_reads_the_table_if_necessary_and_then_only_the_record() {
 #[test]
 fn only_large_records_of_a_list_bypass_the_page_cache_and_only_if_it_is_too_small() {
     let check = |memory_bytes, value_len, miss: fn(Seq) -> CacheMiss, expected| {
-        let mut history = History::new(Config { cache_bytes: 0, mapped_bytes: 0, memory_bytes, ..SMALL });
+        let mut history =
+            History::new(HistoryConfig { cache_bytes: 0, mapped_bytes: 0, memory_bytes, ..SMALL });
         write_versions(&mut history, 500, value_len);
         drive(&mut history, &mut Files::default());
         history.fetch(&miss(Seq(2)));
@@ -347,7 +348,7 @@ fn deltas_apply_to_copies_made_before_and_after_a_checkpoint() {
 }
 
 /// Keeps no written chunk in the cache, and has space to map all of them.
-const ALL_MAPPED: Config = Config { cache_bytes: 0, mapped_bytes: 4 << 20, ..SMALL };
+const ALL_MAPPED: HistoryConfig = HistoryConfig { cache_bytes: 0, mapped_bytes: 4 << 20, ..SMALL };
 
 #[test]
 fn unread_chunks_are_unmapped_while_idle_and_hot_chunks_are_mapped_again() {
@@ -398,7 +399,7 @@ fn history_is_readable_when_no_chunk_can_be_mapped() {
 /// Reads `seqs` from a reopened history as a list of `range_keys` keys does. Returns the numbers of mappings and of
 /// other reads. If `can_map` is false, every mapping fails.
 fn count_list_reads(
-    config: Config,
+    config: HistoryConfig,
     seqs: impl Iterator<Item = u64>,
     range_keys: u64,
     can_map: bool,
@@ -435,7 +436,10 @@ fn chunk_is_mapped_once_if_several_of_its_records_are_wanted() {
     assert_eq!(count_list_reads(ALL_MAPPED, scattered(), 4000, false)[0], chunks);
     // Beyond the budget, a chunk is mapped only to bring it into the page cache, and only if it can stay there.
     assert_eq!(count_list_reads(SMALL, scattered(), 4000, true)[0], chunks);
-    assert_eq!(count_list_reads(Config { memory_bytes: 1 << 20, ..SMALL }, scattered(), 4000, true)[0], 0);
+    assert_eq!(
+        count_list_reads(HistoryConfig { memory_bytes: 1 << 20, ..SMALL }, scattered(), 4000, true)[0],
+        0
+    );
 }
 
 /// The budget for mappings has room in every round here, as it has when the kernel keeps reclaiming mapped pages.
@@ -447,7 +451,7 @@ fn gets_and_lists_read_only_their_records_however_long_a_large_history_is_read()
         [200 << 10, 2 << 20].into_iter().flat_map(|bytes| misses.map(|miss| (bytes, miss)))
     {
         let (mut history, mut files) =
-            (History::new(Config { memory_bytes, ..ALL_MAPPED }), Files::default());
+            (History::new(HistoryConfig { memory_bytes, ..ALL_MAPPED }), Files::default());
         write_versions(&mut history, 2_000, 600);
         drive(&mut history, &mut files);
         let firsts: Vec<Seq> = history.records().chunks().map(|info| info.first_seq).collect();

@@ -441,7 +441,7 @@ impl<R: ReadPages> EntryScan<'_, R> {
 }
 
 /// One row of a metadata table: its key, without the table's prefix byte, and its value.
-pub type Row<'a> = (&'a [u8], Cow<'a, [u8]>);
+pub type TableRow<'a> = (&'a [u8], Cow<'a, [u8]>);
 
 /// A scan of a metadata table. It keeps its position after a miss, like the [`Cursor`] that it wraps.
 pub struct RowScan<'a, R> {
@@ -455,7 +455,7 @@ impl<R: ReadPages> RowScan<'_, R> {
     ///
     /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     #[allow(clippy::should_implement_trait)] // The item borrows from the cursor.
-    pub fn next(&mut self) -> Result<Option<Row<'_>>, Error> {
+    pub fn next(&mut self) -> Result<Option<TableRow<'_>>, Error> {
         Ok(self.cursor.next()?.map(|item| (&item.key[1..], item.value)))
     }
 }

@@ -395,15 +395,16 @@ impl ActiveConf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::record::Row;
+    use crate::membership::record::MemberRow;
     use crate::replica::tests::fixtures::{Clock, active_peers, config, leader};
     use crate::types::Member;
 
     #[test]
     fn voter_that_has_just_disconnected_does_not_count_as_healthy() {
         let (clock, changes) = (Clock::new(), ConfChanges::new(&config()));
-        let rows = [1, 2, 3]
-            .map(|id| Row::Member(Member { id: MemberId(id), name: format!("m{id}"), ..Member::default() }));
+        let rows = [1, 2, 3].map(|id| {
+            MemberRow::Member(Member { id: MemberId(id), name: format!("m{id}"), ..Member::default() })
+        });
         let members = ClusterMembers::from_rows(rows.to_vec());
         let mut liveness = active_peers(clock.at(0), &[MemberId(2), MemberId(3)]);
         for millis in (0..=10_000).step_by(500) {
@@ -446,7 +447,7 @@ mod tests {
         changes.submit(RequestId(1), MemberChange::Promote(MemberId(9)));
         changes.submit(RequestId(2), MemberChange::Remove(MemberId(2)));
         changes.submit(RequestId(3), MemberChange::Remove(MemberId(3)));
-        let rows = [1, 2, 3].map(|id| Row::Member(Member { id: MemberId(id), ..Member::default() }));
+        let rows = [1, 2, 3].map(|id| MemberRow::Member(Member { id: MemberId(id), ..Member::default() }));
         let members = ClusterMembers::from_rows(rows.to_vec());
         let outcome = changes.poll(
             now,

@@ -38,7 +38,7 @@ use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::lease::record::{self, Lease};
-use crate::membership::record::{CLUSTER_KEY, Row};
+use crate::membership::record::{CLUSTER_KEY, MemberRow};
 use crate::membership::version::TooOld;
 use crate::membership::{ClusterMembers, change};
 use crate::mvcc::history::directory::ChunkInfo;
@@ -647,14 +647,15 @@ fn open_store(
     };
     let mut index = Index::new(writer, meta.root);
     // The version is checked first, because a newer release may have written rows that this one cannot read.
-    let cluster_row =
-        |key: &[u8], row: &[u8]| if key == CLUSTER_KEY { Row::parse(key, row).map(Some) } else { Some(None) };
+    let cluster_row = |key: &[u8], row: &[u8]| {
+        if key == CLUSTER_KEY { MemberRow::parse(key, row).map(Some) } else { Some(None) }
+    };
     for row in read_table(&mut index, &mut loader, disk, Table::Member, cluster_row)? {
-        if let Some(Row::Cluster(attributes)) = row {
+        if let Some(MemberRow::Cluster(attributes)) = row {
             config.versions.check(attributes.version).map_err(Error::TooOld)?;
         }
     }
-    let members_rows = read_table(&mut index, &mut loader, disk, Table::Member, Row::parse)?;
+    let members_rows = read_table(&mut index, &mut loader, disk, Table::Member, MemberRow::parse)?;
     let chunks = read_table(&mut index, &mut loader, disk, Table::HistoryChunk, ChunkInfo::decode)?;
     let alarms: BTreeSet<(MemberId, AlarmKind)> =
         read_table(&mut index, &mut loader, disk, Table::Alarm, |key, _| store::parse_alarm_row(key))?

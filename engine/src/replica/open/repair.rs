@@ -19,7 +19,7 @@ use storage::wal::{self, Recovered};
 use super::{Error, OpenedReplica, RestoredState, newest_conf, open, open_raft, start};
 use crate::checkpoint_meta::{CheckpointMeta, MetaError};
 use crate::membership::ClusterMembers;
-use crate::membership::record::Row;
+use crate::membership::record::MemberRow;
 use crate::mvcc::history;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{self, Index};
@@ -284,6 +284,6 @@ pub fn read_members(config: &Config, disk: &mut dyn Disk) -> Option<ClusterMembe
     let opened = pager::open(disk, None, config.index_limits).ok()?;
     let root = CheckpointMeta::from_index(&opened).ok()??.root;
     let (mut index, mut loader) = (Index::new(opened.writer, root), pager::Loader::new());
-    let rows = super::read_table(&mut index, &mut loader, disk, Table::Member, Row::parse).ok()?;
+    let rows = super::read_table(&mut index, &mut loader, disk, Table::Member, MemberRow::parse).ok()?;
     Some(ClusterMembers::from_rows(rows))
 }

@@ -55,15 +55,17 @@ impl LocalMember {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::record::Row;
+    use crate::membership::record::MemberRow;
     use crate::replica::tests::fixtures::{Clock, config};
     use crate::types::Member;
 
     #[test]
     fn outdated_name_is_registered_at_most_once_per_second() {
         let clock = Clock::new();
-        let members =
-            ClusterMembers::from_rows(vec![Row::Member(Member { id: MemberId(1), ..Member::default() })]);
+        let members = ClusterMembers::from_rows(vec![MemberRow::Member(Member {
+            id: MemberId(1),
+            ..Member::default()
+        })]);
         let mut local = LocalMember::new(&Config { name: "renamed".into(), ..config() });
         let attempts = [0, 999, 1000].map(|millis| local.poll_register(clock.at(millis), &members).is_some());
         assert_eq!(attempts, [true, false, true]);

@@ -15,7 +15,7 @@ use crate::checkpoint_meta::IndexedConfState;
 use crate::command;
 use crate::error::ApiError;
 use crate::membership::ClusterMembers;
-use crate::membership::record::Row;
+use crate::membership::record::MemberRow;
 use crate::mvcc::store::StoreState;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::event::EventQueue;
@@ -152,7 +152,7 @@ pub(crate) fn shared_state(config: Config, raft: Raft, now: Instant) -> SharedSt
     let recovered = wal::recover(&mut disk, identity, EntryId::default(), Voters::Multiple).unwrap();
     let log = RaftLog::new(wal::open(&mut disk, &recovered, config.wal, 1).unwrap(), &recovered.hard_state);
     let mut store = empty_store();
-    let rows = [1, 2, 3].map(|id| Row::Member(Member { id: MemberId(id), ..Member::default() }));
+    let rows = [1, 2, 3].map(|id| MemberRow::Member(Member { id: MemberId(id), ..Member::default() }));
     store.set_members(ClusterMembers::from_rows(rows.to_vec()));
     let loader = CacheLoader::new(pager::Loader::new());
     let applied =

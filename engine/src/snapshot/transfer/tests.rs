@@ -15,7 +15,7 @@ use super::spool::{HINT_BUFFER_BYTES, Spool, Stage};
 use super::{SnapshotChunk, SnapshotHeader};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::mvcc::history::record::{self, Change, NewRecord};
-use crate::mvcc::history::{Config, History, HistoryError};
+use crate::mvcc::history::{History, HistoryConfig, HistoryError};
 use crate::mvcc::store::StoreState;
 use crate::snapshot::build::BuildError;
 use crate::types::{LeaseId, Revision, Seq};
@@ -57,7 +57,7 @@ fn receive(seq: impl Fn(u64) -> u64) -> (Spool, MemDisk) {
         members,
         rows: Vec::new(),
     };
-    let history = History::new(Config { segment_bytes: 1536 << 10, ..Config::default() });
+    let history = History::new(HistoryConfig { segment_bytes: 1536 << 10, ..HistoryConfig::default() });
     let (mut spool, mut disk) = (Spool::new(meta, 1, history.begin_import()), MemDisk::new());
     for chunk in [SnapshotChunk::Header(Box::new(header))]
         .into_iter()
@@ -134,7 +134,8 @@ fn value_corrupted_before_installation_is_detected_when_read() {
     assert_eq!(install(&mut disk, LIMITS), Ok(Some(APPLIED.index)));
     let mark =
         CheckpointMeta::from_index(&pager::open(&mut disk, None, LIMITS).unwrap()).unwrap().unwrap().mark;
-    let mut history = History::open(Config::default(), chunks.clone(), mark, Vec::new(), &mut disk).unwrap();
+    let mut history =
+        History::open(HistoryConfig::default(), chunks.clone(), mark, Vec::new(), &mut disk).unwrap();
     let mut read = |seq| {
         while let Err(miss) = history.records().record(Seq(seq)) {
             history.fetch(&miss);

@@ -5,7 +5,7 @@ use super::*;
 const TOTAL_QUEUED_MAX: usize = 2000;
 
 fn model() -> Model {
-    Model::new(1, Config { total_queued_max: TOTAL_QUEUED_MAX, ..Config::default() })
+    Model::new(1, WatchConfig { total_queued_max: TOTAL_QUEUED_MAX, ..WatchConfig::default() })
 }
 
 /// Opens a stream with `count` watchers of the key `k`.

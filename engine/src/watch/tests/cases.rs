@@ -313,7 +313,7 @@ fn unasked_notifications(
     reads_from: u64,
 ) -> Vec<(u64, i64)> {
     let (mut world, start) = (World::in_memory(), origin());
-    let mut watchers = Watchers::new(Config::default());
+    let mut watchers = Watchers::new(WatchConfig::default());
     let id = watchers.open(start, 0);
     for &(key, progress_notify) in watched {
         let options = Options { progress_notify, ..Options::default() };
@@ -454,7 +454,7 @@ fn matching_a_record_with_many_watchers_uses_more_budget() {
 fn lag_byte_limit_applies_when_the_only_watcher_is_unsynced() {
     let mut world = World::in_memory();
     let lag = LagLimits { time_max: Duration::from_secs(3600), bytes_max: 10_000 };
-    let (mut watchers, now) = (Watchers::new(Config { lag, ..config(1, 10) }), origin());
+    let (mut watchers, now) = (Watchers::new(WatchConfig { lag, ..config(1, 10) }), origin());
     let id = watchers.open(now, 0);
     let create =
         CreateRequest { keys: KeyRange::new(b"k", b""), start: 0, id: 0, options: Options::default() };

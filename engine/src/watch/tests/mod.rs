@@ -62,7 +62,7 @@ struct Model {
 }
 
 impl Model {
-    fn new(seed: u64, config: Config) -> Model {
+    fn new(seed: u64, config: WatchConfig) -> Model {
         let mut watchers = Watchers::new(config);
         #[allow(
             clippy::disallowed_methods,
@@ -377,7 +377,7 @@ fn wants(watcher: &ClientWatcher, change: &Change) -> bool {
         && KeyRange::new(&watcher.keys.0, &watcher.keys.1).contains(&change.key)
 }
 
-fn run(seed: u64, steps: usize, config: Config) -> usize {
+fn run(seed: u64, steps: usize, config: WatchConfig) -> usize {
     let mut model = Model::new(seed, config);
     for _ in 0..steps {
         model.step();
@@ -386,14 +386,14 @@ fn run(seed: u64, steps: usize, config: Config) -> usize {
     model.events_received
 }
 
-fn config(queue_max: usize, batch_revisions_max: u32) -> Config {
+fn config(queue_max: usize, batch_revisions_max: u32) -> WatchConfig {
     let lag = LagLimits { time_max: Duration::from_secs(20), bytes_max: 100_000 };
-    Config {
+    WatchConfig {
         progress_interval: Duration::from_secs(3),
         queue_max,
         batch_revisions_max,
         lag,
-        ..Config::default()
+        ..WatchConfig::default()
     }
 }
 
@@ -406,12 +406,12 @@ proptest! {
 
     #[test]
     fn long_responses_skip_only_the_records_between_their_events(seed: u64, queue_max in 1..5usize) {
-        run(seed, 1500, Config { total_queued_max: 2, ..config(queue_max, 1000) });
+        run(seed, 1500, WatchConfig { total_queued_max: 2, ..config(queue_max, 1000) });
     }
 
     #[test]
     fn discarded_queues_lose_no_event(seed: u64, queue_max in 1..40usize, total_queued_max in 0..30usize) {
-        run(seed, 1000, Config { total_queued_max, ..config(queue_max, 3) });
+        run(seed, 1000, WatchConfig { total_queued_max, ..config(queue_max, 3) });
     }
 }
 

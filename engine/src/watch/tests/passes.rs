@@ -18,7 +18,7 @@ struct Clients {
 
 impl Clients {
     /// Puts one key for each of `prefixes`, from revision 2 on.
-    fn new(config: Config, prefixes: impl Iterator<Item = u16>) -> Clients {
+    fn new(config: WatchConfig, prefixes: impl Iterator<Item = u16>) -> Clients {
         let mut world = World::with_chunks(0, 1 << 20, 0, 1 << 30, 4096);
         for prefix in prefixes {
             world.run(&Write::Put(Put { key: &prefix.to_be_bytes(), ..Put::default() })).unwrap();
@@ -80,7 +80,7 @@ fn work_of_resuming_watchers_does_not_grow_with_their_number() {
         // Either each watcher has one event at the end, or all writes are divided among the watchers.
         for first_watched in [WRITES - count, 0] {
             let prefix = |write: u16| if write < first_watched { u16::MAX } else { write % count };
-            let mut clients = Clients::new(Config::default(), (0..WRITES).map(prefix));
+            let mut clients = Clients::new(WatchConfig::default(), (0..WRITES).map(prefix));
             let mut expected = 0;
             for watcher in 0..count {
                 let first = clients.world.random.below(usize::from(WRITES - count)) as u16;
@@ -97,7 +97,7 @@ fn work_of_resuming_watchers_does_not_grow_with_their_number() {
 
 #[test]
 fn watcher_is_not_delayed_by_an_older_or_a_stalled_one() {
-    let mut clients = Clients::new(Config::default(), (0..20_000).map(|_| 1).chain([2]));
+    let mut clients = Clients::new(WatchConfig::default(), (0..20_000).map(|_| 1).chain([2]));
     // The first watcher is far behind. The second one is nearby, has many events, and stops reading.
     clients.watch(0, 3, 2);
     clients.watch(1, 1, 16_000);
@@ -115,7 +115,7 @@ fn watcher_is_not_delayed_by_an_older_or_a_stalled_one() {
 
 #[test]
 fn watchers_that_keep_arriving_do_not_starve_an_earlier_one() {
-    let mut clients = Clients::new(Config::default(), (0..8000).map(|_| 1).chain([2]));
+    let mut clients = Clients::new(WatchConfig::default(), (0..8000).map(|_| 1).chain([2]));
     clients.watch(0, 2, 3000);
     let mut arrivals = 0;
     while clients.turn(0) {
@@ -131,7 +131,7 @@ fn watchers_that_keep_arriving_do_not_starve_an_earlier_one() {
 fn pass_does_not_carry_a_watcher_over_its_reclaimed_events() {
     let lag = LagLimits { time_max: Duration::ZERO, ..LagLimits::default() };
     let writes = (0..1000).map(|write| if write % 400 == 99 { 2 } else { 1 });
-    let mut clients = Clients::new(Config { lag, ..Config::default() }, writes);
+    let mut clients = Clients::new(WatchConfig { lag, ..WatchConfig::default() }, writes);
     clients.watch(0, 2, 2);
     clients.watch(1, 2, 450);
     clients.watchers.on_published(origin(), &clients.world.store.view(), &mut Budget(0)).unwrap();

@@ -16,9 +16,9 @@ mod plan;
 
 use engine::checkpoint_meta::IndexedConfState;
 use engine::membership::attributes::ClusterAttributes;
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::mvcc::hash::rows;
-use engine::mvcc::history;
+use engine::mvcc::history::HistoryConfig;
 use engine::mvcc::history::import::HistoryImporter;
 use engine::mvcc::history::jump::JumpTable;
 use engine::mvcc::history::record::{self, Change, NewRecord, Record};
@@ -102,8 +102,8 @@ pub fn restore(
         .import(plan, &mut |key, value| hasher.add_key_row(key, value), &mut |op| disk.run(op).map(drop))?;
     let founding = hasher.finish(plan.database)?;
     let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };
-    let mut member_rows = vec![Row::Cluster(attributes)];
-    member_rows.extend(target.initial_members.iter().cloned().map(Row::Member));
+    let mut member_rows = vec![MemberRow::Cluster(attributes)];
+    member_rows.extend(target.initial_members.iter().cloned().map(MemberRow::Member));
     let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
     let voters = target.initial_members.iter().map(|initial_member| initial_member.id);
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
@@ -125,7 +125,7 @@ pub fn restore(
 /// Returns an [`Error`] if the snapshot cannot be read or a disk operation fails.
 pub fn build_store(
     plan: &RestorePlan<'_>,
-    member_rows: &[Row],
+    member_rows: &[MemberRow],
     applied: EntryId,
     members: &IndexedConfState,
     disk: &mut dyn Disk,
@@ -166,7 +166,7 @@ impl ImportedStore {
     /// Writes the index as [`build_store`] describes, and returns the size of the store in bytes.
     fn commit(
         mut self,
-        member_rows: &[Row],
+        member_rows: &[MemberRow],
         applied: EntryId,
         members: &IndexedConfState,
         disk: &mut dyn Disk,
@@ -207,7 +207,7 @@ impl KeyImporter {
         let opened = pager::open_for_rebuild(disk, pager::Limits::default()).map_err(BuildError::Index)?;
         // Write through the page cache, because the clients of a restored cluster start by listing their
         // keys.
-        let history = HistoryImporter::new(history::Config::default(), 1, Durability::Cached);
+        let history = HistoryImporter::new(HistoryConfig::default(), 1, Durability::Cached);
         Ok(KeyImporter {
             builder: StoreBuilder::begin(opened.writer, compacted),
             history,

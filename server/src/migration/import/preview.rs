@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use engine::membership::attributes::FoundingId;
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::types::{Member, MemberId};
 use recovery::offline::peers::peer_urls;
 use recovery::snapshot_file::read::Database;
@@ -82,7 +82,7 @@ impl ImportPreview {
     /// Returns the members of the cluster, as of the last entry that the database holds.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.source.member_rows.iter().filter_map(|row| match row {
-            Row::Member(member) => Some(member),
+            MemberRow::Member(member) => Some(member),
             _ => None,
         })
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use engine::checkpoint_meta::IndexedConfState;
 use engine::membership::MemberChange;
 use engine::membership::attributes::{ClusterAttributes, Founding};
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::types::Member;
 use raft::{ConfState, MemberId};
 use recovery::snapshot_file::read::{self, Database};
@@ -303,7 +303,7 @@ pub(super) struct EtcdMember {
     /// The voters and learners as of `applied`.
     pub conf_state: ConfState,
     /// The current and the removed members as of `applied`.
-    pub member_rows: Vec<Row>,
+    pub member_rows: Vec<MemberRow>,
     pub hard_state: HardState,
     /// The converted entries after `applied`.
     pub entries: Vec<Entry>,
@@ -359,8 +359,8 @@ impl EtcdMember {
         let conf_state = check_membership(&stored, &log, &database.path)?;
         warnings.extend(correct_learner_flags(&mut stored.members, &conf_state));
 
-        let members = stored.members.into_iter().map(Row::Member);
-        let member_rows = members.chain(stored.removed.into_iter().map(Row::Removed)).collect();
+        let members = stored.members.into_iter().map(MemberRow::Member);
+        let member_rows = members.chain(stored.removed.into_iter().map(MemberRow::Removed)).collect();
         Ok(EtcdMember {
             identity,
             database,
@@ -391,10 +391,10 @@ impl EtcdMember {
     }
 
     /// Returns the rows of the table of members, for the store in `plan`.
-    pub(super) fn membership_rows(&self, plan: &RestorePlan<'_>) -> Result<Vec<Row>, ImportError> {
+    pub(super) fn membership_rows(&self, plan: &RestorePlan<'_>) -> Result<Vec<MemberRow>, ImportError> {
         let attributes =
             ClusterAttributes { founding: Some(self.founding(plan)?), ..ClusterAttributes::default() };
-        Ok([&[Row::Cluster(attributes)], self.member_rows.as_slice()].concat())
+        Ok([&[MemberRow::Cluster(attributes)], self.member_rows.as_slice()].concat())
     }
 
     /// Returns the log that continues a store which is built from the database.

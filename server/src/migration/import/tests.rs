@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use engine::auth::{AuthRequest, Principal};
 use engine::command;
 use engine::membership::MemberChange;
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::request::{LeaseGrant, Write};
 use engine::snapshot::bbolt::layout::put_meta;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
@@ -715,7 +715,7 @@ fn learner_flag_is_taken_from_raft_if_the_ids_agree() {
         let flags: Vec<bool> = member
             .member_rows
             .iter()
-            .map(|row| matches!(row, Row::Member(member) if member.is_learner))
+            .map(|row| matches!(row, MemberRow::Member(member) if member.is_learner))
             .collect();
         assert_eq!(flags, [false, is_learner], "{case}");
         assert_eq!(member.conf_state.is_learner(MemberId(2)), is_learner, "{case}");

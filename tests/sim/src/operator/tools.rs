@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use engine::checkpoint_meta::IndexedConfState;
 use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
-use engine::membership::record::Row;
+use engine::membership::record::MemberRow;
 use engine::replica::force_new_cluster::force_new_cluster;
 use engine::replica::markers;
 use engine::types::Member;
@@ -244,8 +244,9 @@ impl Site {
     ) -> Result<(MemDisk, IndexedConfState), String> {
         let conf_state = ConfState::new(members.iter().map(|member| member.id), []);
         let conf = IndexedConfState { conf_state, index: applied.index };
-        let mut rows = vec![Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() })];
-        rows.extend(members.into_iter().map(Row::Member));
+        let mut rows =
+            vec![MemberRow::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() })];
+        rows.extend(members.into_iter().map(MemberRow::Member));
         let mut disk = MemDisk::new();
         let built = backup.with_plan(|plan| restore::build_store(plan, &rows, applied, &conf, &mut disk))?;
         built.expect("the disk works");

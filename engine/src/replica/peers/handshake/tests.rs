@@ -15,7 +15,7 @@ use super::*;
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{ClusterAttributes, Founding};
-use crate::membership::record::Row;
+use crate::membership::record::MemberRow;
 use crate::membership::version::{EntryType, TooOld};
 use crate::replica::force_new_cluster::force_new_cluster;
 use crate::replica::tests::fixtures::Clock;
@@ -42,9 +42,15 @@ fn founding(id: u64, origin: Origin) -> Option<Founding> {
 }
 
 /// Checks a handshake from member 2 against a member of founding 7 that has `origin` and the rows `others`.
-fn check(origin: Origin, others: &[Row], is_store_unused: bool, state: PeerState) -> Result<(), Refusal> {
-    let cluster = Row::Cluster(ClusterAttributes { version: V1, founding: founding(7, origin) });
-    let members = ClusterMembers::from_rows([&[cluster, Row::Member(member(MemberId(1)))], others].concat());
+fn check(
+    origin: Origin,
+    others: &[MemberRow],
+    is_store_unused: bool,
+    state: PeerState,
+) -> Result<(), Refusal> {
+    let cluster = MemberRow::Cluster(ClusterAttributes { version: V1, founding: founding(7, origin) });
+    let members =
+        ClusterMembers::from_rows([&[cluster, MemberRow::Member(member(MemberId(1)))], others].concat());
     let founding = members.attributes().founding;
     PeerCheck {
         versions: OLD,
@@ -79,9 +85,11 @@ fn only_a_single_bootstrapped_member_is_stopped_by_another_founding() {
     }
     // Neither a removal nor a version means anything across foundings.
     let newer = PeerState { supported_version: V2, cluster_version: V2, ..peer_of(8) };
-    for other in
-        [Row::Member(member(MemberId(2))), Row::Member(member(MemberId(3))), Row::Removed(MemberId(2))]
-    {
+    for other in [
+        MemberRow::Member(member(MemberId(2))),
+        MemberRow::Member(member(MemberId(3))),
+        MemberRow::Removed(MemberId(2)),
+    ] {
         assert_eq!(check(Origin::Bootstrap, &[other], true, newer), refuse);
     }
 }
@@ -90,17 +98,17 @@ fn only_a_single_bootstrapped_member_is_stopped_by_another_founding() {
 fn forced_cluster_reports_removal_only_to_the_founding_that_it_replaced() {
     let origin = Origin::Forced { replaced: FoundingId::decode(8) };
     let refuse = Err(Refusal::OtherFounding(FoundingId::new(7)));
-    assert_eq!(check(origin, &[Row::Removed(MemberId(2))], false, peer_of(8)), Err(Refusal::Removed));
-    assert_eq!(check(origin, &[Row::Removed(MemberId(2))], false, peer_of(9)), refuse);
-    assert_eq!(check(origin, &[Row::Removed(MemberId(3))], false, peer_of(8)), refuse);
+    assert_eq!(check(origin, &[MemberRow::Removed(MemberId(2))], false, peer_of(8)), Err(Refusal::Removed));
+    assert_eq!(check(origin, &[MemberRow::Removed(MemberId(2))], false, peer_of(9)), refuse);
+    assert_eq!(check(origin, &[MemberRow::Removed(MemberId(3))], false, peer_of(8)), refuse);
 }
 
 #[test]
 fn peer_that_knows_no_founding_must_be_a_member() {
-    assert_eq!(check(Origin::Bootstrap, &[Row::Member(member(MemberId(2)))], true, peer_of(0)), Ok(()));
+    assert_eq!(check(Origin::Bootstrap, &[MemberRow::Member(member(MemberId(2)))], true, peer_of(0)), Ok(()));
     assert_eq!(check(Origin::Bootstrap, &[], true, peer_of(0)), Err(Refusal::UnknownPeer));
     assert_eq!(
-        check(Origin::Bootstrap, &[Row::Removed(MemberId(2))], true, peer_of(0)),
+        check(Origin::Bootstrap, &[MemberRow::Removed(MemberId(2))], true, peer_of(0)),
         Err(Refusal::Removed)
     );
     // A member that is behind must accept a leader that it does not know yet.
