@@ -106,3 +106,6 @@ pub mod types;
 pub mod validate;
 pub mod watch;
 pub mod wire;
+
+/// With less memory than this, the caches and buffers of a member shrink in proportion.
+pub const AMPLE_MEMORY_BYTES: u64 = 1 << 30;

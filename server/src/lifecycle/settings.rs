@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use engine::AMPLE_MEMORY_BYTES;
 use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
 use engine::membership::attributes::{Founding, FoundingId, Origin};
-use engine::mvcc::history::cold::AMPLE_MEMORY_BYTES;
 use engine::replica;
 use engine::types::{Member, MemberId};
 use engine::watch::WatchConfig;

@@ -8,7 +8,7 @@
 //! therefore always maps the blocks that are large for it.
 #![expect(unsafe_code, reason = "this module calls a function of glibc")]
 
-use engine::mvcc::history::cold::AMPLE_MEMORY_BYTES;
+use engine::AMPLE_MEMORY_BYTES;
 use service::ClientMemory;
 
 /// Large blocks are mapped while clients hold more than their limit divided by this number.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use storage::disk::Caching;
 
+use crate::AMPLE_MEMORY_BYTES;
 use crate::mvcc::history::chunk::RecordTable;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::purpose::ReadPurpose;
@@ -40,9 +41,6 @@ const MAPPINGS_MAX: usize = 2;
 /// Maximum number of whole chunks cached for sequential readers. This is enough for several readers and their
 /// read-ahead.
 pub const CHUNKS_MAX: usize = 32;
-
-/// With less memory than this, the caches and buffers of a member shrink in proportion.
-pub const AMPLE_MEMORY_BYTES: u64 = 1 << 30;
 
 /// The caches of this module shrink at most by this factor. They then still hold a chunk with its read-ahead,
 /// and many batches of prefetched records.
