@@ -13,8 +13,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::membership::attributes::FoundingId;
-use engine::snapshot::bbolt::contents::SourceCluster;
+use engine::membership::FoundingId;
+use engine::snapshot::bbolt::SourceCluster;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use engine::snapshot::bbolt::contents::read_source;
+use engine::snapshot::bbolt::read_source;
 use recovery::snapshot_file::read::{self, Database};
 
 use crate::ReportProgress;

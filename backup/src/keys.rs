@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
-use engine::mvcc::hash::rows::RowKey;
+use engine::mvcc::RowKey;
 use engine::wire;
 use net::pb::mvccpb::KeyValue;
 use recovery::snapshot_file::read::{self, Database};

@@ -8,11 +8,10 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 
-use engine::lease::record::Lease;
-use engine::mvcc::hash::rows::RowKey;
-use engine::snapshot::bbolt::contents::{BucketRows, lease_value};
+use engine::lease::Lease;
+use engine::mvcc::RowKey;
 use engine::snapshot::bbolt::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
-use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use engine::snapshot::bbolt::{BucketRows, PageOutput, TreeWriter, lease_value};
 use engine::types::Revision;
 use engine::wire;
 use net::pb::etcdserverpb::{AlarmMember, AlarmType};

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::Duration;
 
-use engine::snapshot::bbolt::contents::SourceCluster;
+use engine::snapshot::bbolt::SourceCluster;
 use futures_util::StreamExt;
 use recovery::snapshot_file::read;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::rand::{self, SystemRandom};
 use bytes::Bytes;
-use engine::mvcc::hash::rows::RowKey;
+use engine::mvcc::RowKey;
 use recovery::snapshot_file::read::{self, Database};
 
 use crate::codec::BUFFER_BYTES;

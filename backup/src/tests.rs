@@ -6,11 +6,10 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use client::block_on;
-use engine::lease::record::Lease;
-use engine::mvcc::hash::rows::RowKey;
-use engine::snapshot::bbolt::contents::lease_value;
+use engine::lease::Lease;
+use engine::mvcc::RowKey;
 use engine::snapshot::bbolt::layout::put_meta;
-use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use engine::snapshot::bbolt::{PageOutput, TreeWriter, lease_value};
 use recovery::snapshot_file::read::Database;
 use recovery::snapshot_file::restore::RestorePlan;
 use tempfile::TempDir;

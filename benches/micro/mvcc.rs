@@ -14,14 +14,13 @@ use engine::mvcc::history::record::{Change, NewRecord};
 use engine::mvcc::history::{History, HistoryConfig};
 use engine::mvcc::index::{Index, Root};
 use engine::mvcc::range::Progress;
-use engine::mvcc::reclaim::Reclaim;
-use engine::mvcc::scan::Budget;
-use engine::mvcc::store::{Store, StoreState};
+use engine::mvcc::{Reclaim, Store, StoreState};
 use engine::request::{KeyRange, Put, RangeEnd, Write};
 use engine::types::{LeaseId, Seq};
 use storage::disk::Output;
 use storage::disk::mem::MemDisk;
 use storage::pager::{self, Limits, Writer};
+use storage::sched::Budget;
 
 const KEYS: u64 = 100_000;
 const BATCH: u64 = 100;

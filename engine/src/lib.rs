@@ -81,15 +81,17 @@
 //!   offline tools share.
 
 #![forbid(unsafe_code)]
+// A type in a public signature belongs to the interface, so it needs a public path.
+#![warn(unnameable_types)]
 
 pub mod apply;
 pub mod auth;
-pub mod caller;
+mod caller;
 pub mod checkpoint_meta;
 pub mod command;
 pub mod crc;
 pub mod error;
-pub mod key_range;
+mod key_range;
 pub mod lease;
 pub mod membership;
 pub mod mvcc;

@@ -44,8 +44,7 @@
 //! | other | rejected | | the reason, for a dialer that does not know the kind |
 
 use bytes::BufMut;
-use engine::membership::attributes::FoundingId;
-use engine::membership::version::ClusterVersion;
+use engine::membership::{ClusterVersion, FoundingId};
 use engine::replica::handshake::{Listing, PeerState};
 use engine::types::MemberId;
 

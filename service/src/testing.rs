@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use engine::auth::Auth;
+use engine::auth::{Auth, TokenLookup};
 use engine::error::ApiError;
-use engine::mvcc::CacheMiss;
-use engine::mvcc::view::View;
+use engine::mvcc::{CacheMiss, View};
 use engine::replica::view::{MemberStatus, ReadStore};
-use engine::replica::{CallId, Fatal, ReadStart, Replica, TokenLookup};
+use engine::replica::{CallId, Fatal, ReadStart, Replica};
 use net::grpc::local::LOCAL_CALL_ID;
 use net::grpc::{self, LocalCall, Metadata, Status};
 use storage::sched::{Policy, Scheduler};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{AuthToken, Client, Endpoint};
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use futures_util::future::{FutureExt, TryFutureExt, join, join_all};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse};
 use net::pb::member_health::{HealthResponse, MemberHealth};

@@ -342,7 +342,7 @@ fn check_destination_is_unused(config: &Config) -> Result<(), RestoreError> {
 mod tests {
     use clap::error::ErrorKind;
     use engine::snapshot::bbolt::layout::put_meta;
-    use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+    use engine::snapshot::bbolt::{PageOutput, TreeWriter};
 
     use super::*;
     use crate::tests::parse_line;

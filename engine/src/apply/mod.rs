@@ -17,14 +17,14 @@
 //! operations. Three submodules serve requests outside the log: [`read_txn`] executes read-only transactions,
 //! and [`quota`] and [`work`] estimate the size and the work of a write before it is proposed.
 
-pub mod authorize;
+pub(crate) mod authorize;
 mod decoded;
 mod lease;
-pub mod op;
-pub mod quota;
-pub mod read_txn;
-pub mod txn;
-pub mod work;
+mod op;
+pub(crate) mod quota;
+mod read_txn;
+mod txn;
+mod work;
 
 use bytes::Bytes;
 use storage::pager::page::WritePages;
@@ -40,11 +40,15 @@ use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
 use crate::request_type::RequestType;
 use crate::response::{OpResponse, Response};
 use crate::types::{LeaseId, Revision};
-use authorize::AuthorizeTask;
 use decoded::{Decoded, OwnedCommand};
 use lease::RevokeTask;
 use op::OpTask;
-use txn::{BranchChoice, CheckTask, CompareTask};
+use txn::{BranchChoice, CheckTask};
+
+pub use authorize::{AuthorizeTask, Authorizer};
+pub use read_txn::{ReadTxn, is_read_only, is_serializable};
+pub use txn::{CompareTask, chosen_ops};
+pub use work::{Estimate, authorization_units, estimate};
 
 /// The cost of copying one user, role or permission, in units of [`Budget`].
 const AUTH_ITEM_UNITS: usize = 4;

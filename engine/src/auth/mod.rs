@@ -14,11 +14,11 @@
 //! [`ApiError::AuthOldRevision`] and the client retries.
 
 mod change;
-pub mod permission;
-pub mod record;
-pub mod request;
+pub(crate) mod permission;
+pub(crate) mod record;
+mod request;
 mod search_tree;
-pub mod tokens;
+pub(crate) mod tokens;
 
 use std::sync::OnceLock;
 
@@ -26,10 +26,13 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::error::ApiError;
 use crate::key_range::{KeyRange, RangeEnd};
-use permission::{Access, GrantedRanges, Permission};
+use permission::GrantedRanges;
 
 pub use change::{AuthResponse, InvalidatedTokens};
+pub use permission::{Access, Permission};
+pub use record::{AuthRow, parse_role, parse_user};
 pub use request::AuthRequest;
+pub use tokens::TokenLookup;
 
 /// The name of the administrative user and of the role that grants all permissions.
 pub const ROOT: &[u8] = b"root";

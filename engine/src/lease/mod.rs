@@ -11,7 +11,10 @@
 //!
 //! [`ids`] generates lease IDs. The design, the limits and the expiry rate follow etcd's `server/lease`.
 
-pub mod changes;
-pub mod ids;
-pub mod lessor;
-pub mod record;
+pub(crate) mod changes;
+pub(crate) mod ids;
+pub(crate) mod lessor;
+pub(crate) mod record;
+
+pub use lessor::{LEASE_CHECKPOINT_INTERVAL, LeaderRound, Renewal, RenewalBlocker};
+pub use record::{Lease, TTL_MAX, parse_row, row};

@@ -9,15 +9,18 @@
 //! members that it can reach ([`guards`]). When it is applied, every member runs the same deterministic check
 //! ([`ClusterMembers::check`]).
 
-pub mod attributes;
-pub mod change;
-pub mod cluster_members;
-pub mod guards;
+pub(crate) mod attributes;
+pub(crate) mod change;
+mod cluster_members;
+pub(crate) mod guards;
 pub mod id;
-pub mod record;
+pub(crate) mod record;
 mod rejection;
-pub mod version;
+pub(crate) mod version;
 
-pub use change::MemberChange;
+pub use attributes::{ClusterAttributes, Founding, FoundingId, Origin};
+pub use change::{MemberChange, MemberProposal};
 pub use cluster_members::ClusterMembers;
+pub use record::MemberRow;
 pub use rejection::ChangeRejection;
+pub use version::{ClusterVersion, TooOld, VersionSupport};

@@ -29,17 +29,24 @@ mod count;
 pub mod hash;
 pub mod history;
 pub mod index;
-pub mod published;
+pub(crate) mod published;
 pub mod range;
-pub mod range_stream;
-pub mod reclaim;
-pub mod results;
-pub mod scan;
+mod range_stream;
+pub(crate) mod reclaim;
+pub(crate) mod results;
+pub(crate) mod scan;
 mod sorted;
-pub mod store;
-pub mod view;
+pub(crate) mod store;
+pub(crate) mod view;
 
 use storage::pager::page::PageNo;
+
+pub use hash::rows::{BucketRow, BucketScan, RowKey, RowPurpose};
+pub use range_stream::{RangeChunk, RangeStream};
+pub use reclaim::Reclaim;
+pub use scan::KeyScan;
+pub use store::{Store, StoreState, parse_alarm_row};
+pub use view::{ReadPoint, View};
 
 /// The reason why a read cannot continue: data must be loaded from disk first, or the stored data is corrupt.
 ///

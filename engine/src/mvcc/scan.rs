@@ -11,7 +11,7 @@ use crate::mvcc::index::entry::{EntryStart, KeyEntry};
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::request::{Filter, KeyRange};
 use crate::types::Revision;
-pub use storage::sched::Budget;
+pub(crate) use storage::sched::Budget;
 
 /// An owned copy of a key range, because a scan outlives the buffer of its request.
 #[derive(Clone, Debug, PartialEq, Eq)]

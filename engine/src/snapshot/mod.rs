@@ -10,5 +10,10 @@
 //! Both kinds of import, and a salvage, create the new store with [`build`].
 
 pub mod bbolt;
-pub mod build;
-pub mod transfer;
+pub(crate) mod build;
+pub(crate) mod transfer;
+
+pub use build::hint::Hint;
+pub use build::{BuildError, NewIndex, StoreBuilder};
+pub use transfer::SnapshotChunk;
+pub use transfer::install::install;

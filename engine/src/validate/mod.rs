@@ -4,7 +4,7 @@
 //! request with several faults gets the same error. All limits and rules apply to both branches of a
 //! transaction, regardless of which one will run. [`overlap`] detects duplicate writes in a transaction.
 
-pub mod overlap;
+pub(crate) mod overlap;
 
 use crate::error::ApiError;
 use crate::request::{DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};

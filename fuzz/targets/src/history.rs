@@ -1,10 +1,8 @@
 //! Fuzzes the decoders for the records, record tables and chunks of the MVCC history, and the lookups that
 //! follow the links in them.
 
-use engine::mvcc::history::chunk::{ActiveChunk, RecordTable};
-use engine::mvcc::history::directory::ChunkInfo;
 use engine::mvcc::history::record::{Change, NewRecord, Record};
-use engine::mvcc::history::{History, HistoryConfig, HistoryMark};
+use engine::mvcc::history::{ActiveChunk, ChunkInfo, History, HistoryConfig, HistoryMark, RecordTable};
 use engine::types::{LeaseId, Revision, Seq};
 use engine::wire::KeyValue;
 use storage::disk::FileName;

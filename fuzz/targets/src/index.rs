@@ -1,9 +1,7 @@
 //! Fuzzes the index B+tree by corrupting its pages. Every read and write must terminate, either with a result
 //! or with a corruption error.
 
-use engine::mvcc::index::entry::KeyEntry;
-use engine::mvcc::index::table::Table;
-use engine::mvcc::index::{Error, Index, IndexView, Root};
+use engine::mvcc::index::{Error, Index, IndexView, KeyEntry, Root, Table};
 use engine::request::{KeyRange, RangeEnd};
 use engine::types::{LeaseId, Revision, Seq};
 use storage::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};

@@ -5,10 +5,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::checkpoint_meta::{CheckpointMeta, IndexedConfState};
-use engine::membership::change::MemberProposal;
-use engine::membership::record::MemberRow;
-use engine::mvcc::index::Root;
-use engine::mvcc::index::entry::KeyEntry;
+use engine::membership::{MemberProposal, MemberRow};
+use engine::mvcc::index::{KeyEntry, Root};
 use engine::replica::open::open;
 use raft::ConfChange;
 use storage::disk::FileName;

@@ -14,16 +14,14 @@ use std::io;
 use std::time::Instant;
 
 use engine::checkpoint_meta::CheckpointMeta;
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use engine::progress::{OnProgress, StageProgress};
 use engine::quarantine;
 use engine::replica::open::{self, OpenedReplica};
 use engine::replica::{Config, Fatal};
 use engine::salvage::{self, LaterWrites, LogRemains, LossReport, Salvage};
-use engine::snapshot::bbolt::contents::{SnapshotMetadata, SourceCluster};
-use engine::snapshot::bbolt::image::Image;
-use engine::snapshot::bbolt::leases;
-use engine::snapshot::build::BuildError;
+use engine::snapshot::BuildError;
+use engine::snapshot::bbolt::{Image, SnapshotMetadata, SourceCluster, read_all_leases};
 use engine::types::Revision;
 use raft::ConfState;
 use storage::deletion::{self, Evidence};
@@ -341,7 +339,7 @@ impl Exporter<'_, '_> {
             applied: last_entry.unwrap_or(EntryId { term: 0, ..applied.last }),
             conf_state,
             compacted: state.compacted,
-            leases: member.retry(|store| leases::read_all(&store.view()))?,
+            leases: member.retry(|store| read_all_leases(&store.view()))?,
             alarms: member.store.alarms().collect(),
             members: member.store.members().members().cloned().collect(),
             removed: Vec::new(),

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use engine::checkpoint_meta::CONF_CHANGE;
-use engine::membership::MemberChange;
-use engine::membership::change::MemberProposal;
+use engine::membership::{MemberChange, MemberProposal};
 use engine::replica::{Config, open};
 use engine::types::{Member, MemberId};
 use raft::ConfChange;

@@ -10,20 +10,16 @@ use std::io;
 use std::time::Instant;
 
 use bytes::Bytes;
-use engine::apply::authorize::AuthorizeTask;
-use engine::auth::permission::Access;
-use engine::auth::{Auth, AuthRequest, Principal};
+use engine::apply::AuthorizeTask;
+use engine::auth::{Access, Auth, AuthRequest, Principal};
 use engine::checkpoint_meta::{CONF_CHANGE, IndexedConfState};
 use engine::command::{self, Command, RequestId};
-use engine::membership::change::MemberProposal;
-use engine::membership::{ClusterMembers, MemberChange};
+use engine::membership::{ClusterMembers, MemberChange, MemberProposal};
 use engine::mvcc::range::Progress;
 use engine::progress::{OnProgress, StageProgress};
 use engine::replica::{Config, Fatal, WritableStore, open};
 use engine::request::{AlarmKind, KeyRange, Op, RangeEnd, Txn, Write};
-use engine::snapshot::bbolt::contents::SnapshotMetadata;
-use engine::snapshot::bbolt::image::Image;
-use engine::snapshot::bbolt::leases;
+use engine::snapshot::bbolt::{Image, SnapshotMetadata, read_all_leases};
 use engine::types::{Member, MemberId, Revision};
 use raft::{ConfChange, ConfState};
 use storage::disk::overlay::OverlayDisk;
@@ -202,7 +198,7 @@ impl<'a> RollbackSource<'a> {
             applied,
             conf_state: conf_state(&members),
             compacted: state.compacted,
-            leases: store.retry(|store| leases::read_all(&store.view()))?,
+            leases: store.retry(|store| read_all_leases(&store.view()))?,
             alarms: store.store.alarms().collect(),
             members: members.members().cloned().collect(),
             removed: members.removed().collect(),
@@ -392,8 +388,7 @@ fn is_rejected(store: &WritableStore, auth: &mut Auth, command: &Command<'_>) ->
 
 #[cfg(test)]
 mod tests {
-    use engine::auth::ROOT;
-    use engine::auth::permission::Permission;
+    use engine::auth::{Permission, ROOT};
     use engine::request::Range;
 
     use super::*;

@@ -14,22 +14,15 @@ use std::fmt::Display;
 use std::time::Instant;
 
 use engine::checkpoint_meta::{self, CheckpointMeta};
-use engine::lease::record as lease;
-use engine::membership::change::MemberProposal;
-use engine::mvcc::history::chunk::ActiveChunk;
-use engine::mvcc::history::directory::ChunkInfo;
+use engine::membership::MemberProposal;
 use engine::mvcc::history::record::Record;
-use engine::mvcc::history::{HistoryError, HistoryMark, run};
-use engine::mvcc::index::check::TreeCheck;
-use engine::mvcc::index::entry::KeyEntry;
-use engine::mvcc::index::table::Table;
-use engine::mvcc::index::{self, IndexView, Root};
+use engine::mvcc::history::{ActiveChunk, ChunkInfo, HistoryError, HistoryMark, verify_chunk};
+use engine::mvcc::index::{self, IndexView, KeyEntry, Root, Table, TreeCheck};
 use engine::progress::{OnProgress, StageProgress};
 use engine::replica::{Config, open};
-use engine::snapshot::build::BuildError;
-use engine::snapshot::transfer::install;
+use engine::snapshot::{self, BuildError};
 use engine::types::LeaseId;
-use engine::{command, quarantine};
+use engine::{command, lease, quarantine};
 use raft::ConfChange;
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{self, Disk, DiskError, FileName};
@@ -162,7 +155,7 @@ impl Verifier<'_, '_> {
     /// one, they check quarantined files like any others.
     fn check_incoming(&mut self, config: &Config) {
         // Startup reports the other errors, and the later stages find their causes.
-        let installed = install::install(&mut self.disk, config.index_limits);
+        let installed = snapshot::install(&mut self.disk, config.index_limits);
         if let Some(error) = installed.err().filter(BuildError::is_unusable_snapshot) {
             self.report.add(Some(FileName::Incoming), Severity::Tolerated, error);
         }
@@ -329,7 +322,7 @@ impl Verifier<'_, '_> {
             self.progress("checking the history", done, chunks.len() as u64);
             let checked = read(self, info.file(), info.offset, info.region).and_then(|bytes| {
                 let table =
-                    run::verify(info, &bytes).map_err(|error| self.report.add_damage(info.file(), error));
+                    verify_chunk(info, &bytes).map_err(|error| self.report.add_damage(info.file(), error));
                 for row in table.ok()?.rows_from(info.first_seq) {
                     self.check_record(info.file(), &Record::trusted(&bytes[row.offset as usize..]), versions);
                 }

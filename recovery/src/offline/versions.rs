@@ -6,10 +6,10 @@
 //! Reclaim may have removed any obsolete record up to the compaction revision, so a missing record is an
 //! error only if a later revision needs it.
 
+use engine::mvcc::StoreState;
 use engine::mvcc::history::record::Record;
-use engine::mvcc::index::entry::KeyEntry;
-use engine::mvcc::store::StoreState;
-use engine::snapshot::build::hint::Hint;
+use engine::mvcc::index::KeyEntry;
+use engine::snapshot::Hint;
 use engine::types::{Revision, Seq};
 
 /// A defect of a record or an index entry. The text continues a sentence that names the item.

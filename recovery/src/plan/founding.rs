@@ -6,9 +6,9 @@
 use std::cmp::Reverse;
 use std::ptr;
 
-use engine::membership::attributes::FoundingId;
-use engine::snapshot::bbolt::contents::SourceCluster;
 use storage::seeded;
+use engine::snapshot::bbolt::SourceCluster;
+use engine::membership::FoundingId;
 
 use crate::source::Source;
 

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use engine::apply::txn::{self, CompareTask};
-use engine::mvcc::index::entry::KeyEntry;
-use engine::mvcc::index::table::Table;
+use engine::apply::{CompareTask, chosen_ops};
+use engine::mvcc::index::{KeyEntry, Table};
 use engine::mvcc::range::Progress;
 use engine::replica::Fatal;
 use engine::request::{KeyRange, Op, Put, Write};
@@ -38,7 +37,7 @@ impl<'a> KeyChanges<'a> {
                     let view = store.building();
                     compares.advance(&view, view.now()?, txn, &mut { Budget::SLICE })
                 })?;
-                txn::chosen_ops(txn, &choice)
+                chosen_ops(txn, &choice)
             }
             Write::LeaseRevoke(id) => {
                 changes.delete_attached(*id, member)?;

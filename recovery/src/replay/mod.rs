@@ -10,10 +10,10 @@ mod unchecked;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::apply::authorize::AuthorizeTask;
+use engine::apply::AuthorizeTask;
 use engine::auth::{Auth, Principal, ROOT};
 use engine::command::Command;
-use engine::mvcc::index::table::Table;
+use engine::mvcc::index::Table;
 use engine::progress::{OnProgress, StageProgress};
 use engine::replica::{Fatal, WritableStore};
 use engine::request::{Put, Write};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use engine::command::Command;
-use engine::mvcc::index::entry::KeyEntry;
+use engine::mvcc::index::KeyEntry;
 use engine::replica::Fatal;
 use engine::request::{CompareTarget, Put, Write};
 use engine::salvage::{self, Effects, LossReport};

@@ -8,14 +8,11 @@ use std::fmt::Debug;
 use std::time::Instant;
 
 use engine::auth::Auth;
-use engine::lease::record;
-use engine::mvcc::CacheMiss;
-use engine::mvcc::hash::rows::{BucketScan, RowKey, RowPurpose};
-use engine::mvcc::index::table::Table;
+use engine::lease;
+use engine::mvcc::index::Table;
 use engine::mvcc::range::Progress;
-use engine::mvcc::view::View;
-use engine::replica::Fatal;
-use engine::replica::passive::PassiveFollower;
+use engine::mvcc::{BucketScan, CacheMiss, RowKey, RowPurpose, View};
+use engine::replica::{Fatal, PassiveFollower};
 use engine::types::{LeaseId, Revision, Seq};
 use engine::wire::KeyValue;
 use storage::disk::Disk;
@@ -87,11 +84,11 @@ impl StoreReader<'_> {
         self.read(|view| {
             let mut rows = match last {
                 None => view.index.rows(Table::Lease, &[]),
-                Some(id) => view.index.rows_after(Table::Lease, &[], &record::row(id)),
+                Some(id) => view.index.rows_after(Table::Lease, &[], &lease::row(id)),
             };
             while let Some((key, value)) = rows.next()? {
                 let malformed = || CacheMiss::Corrupt("the row of a lease is malformed".into());
-                let (id, lease) = record::parse_row(key, &value).ok_or_else(malformed)?;
+                let (id, lease) = lease::parse_row(key, &value).ok_or_else(malformed)?;
                 leases.insert(id, lease.ttl);
                 last = Some(id);
             }

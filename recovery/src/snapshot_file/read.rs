@@ -7,12 +7,11 @@ use std::io;
 use std::ops::Range;
 
 use aws_lc_rs::digest;
-use engine::mvcc::index::layout::CHAIN_MAX;
-use engine::snapshot::bbolt::contents::BucketRows;
-use engine::snapshot::bbolt::image::DIGEST_LEN;
+use engine::mvcc::index::CHAIN_MAX;
 use engine::snapshot::bbolt::layout::{
     BUCKET_LEN, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Meta, PAGE_SIZES, PageKind,
 };
+use engine::snapshot::bbolt::{BucketRows, DIGEST_LEN};
 use storage::disk::DiskError;
 use storage::field::{u16_at, u32_at, u64_at};
 
@@ -367,7 +366,7 @@ mod tests {
     use std::cell::Cell;
 
     use engine::snapshot::bbolt::layout::{PAGE_SIZE, bucket_value, put_header, put_meta, put_words};
-    use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+    use engine::snapshot::bbolt::{PageOutput, TreeWriter};
     use sha2::{Digest, Sha256};
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::mvcc::hash::rows::RowKey;
+use engine::mvcc::RowKey;
 use engine::wire::KeyValue;
 
 use super::read::{Database, Error};

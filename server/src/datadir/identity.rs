@@ -17,7 +17,7 @@
 //! second cluster. The list is empty for a member that joined an existing cluster.
 
 use bytes::{Buf, BufMut};
-use engine::membership::record::MemberRow;
+use engine::membership::MemberRow;
 use engine::types::{Member, MemberId};
 
 const MAGIC: [u8; 8] = *b"KONTIKI\0";

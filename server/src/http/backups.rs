@@ -3,7 +3,7 @@
 //! A backup process reports to all of its endpoints, whose members may belong to different foundings. The backup of
 //! another founding does not protect this member's data. It does show which revisions the clients have seen.
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use service::http::status::ReceivedBackup;
 
 /// Maximum number of foundings whose reports are kept. The oldest report makes room for a new one.

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 
-use engine::membership::version::TooOld;
+use engine::membership::TooOld;
 use engine::replica::open;
 use engine::types::MemberId;
 use storage::disk::DiskError;

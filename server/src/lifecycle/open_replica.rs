@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use engine::replica;
 use engine::replica::force_new_cluster::force_new_cluster;
 use engine::replica::open::{self, OpenedReplica};
-use engine::snapshot::build::BuildError;
+use engine::snapshot::BuildError;
 use storage::disk::DiskError;
 use storage::pager::mapping;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use engine::AMPLE_MEMORY_BYTES;
-use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
-use engine::membership::attributes::{Founding, FoundingId, Origin};
+use engine::lease::LEASE_CHECKPOINT_INTERVAL;
+use engine::membership::{Founding, FoundingId, Origin};
 use engine::replica;
 use engine::types::{Member, MemberId};
 use engine::watch::WatchConfig;

@@ -183,7 +183,7 @@ pub(super) fn shows_other_founding(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use engine::membership::attributes::FoundingId;
+    use engine::membership::FoundingId;
 
     use super::*;
 

@@ -38,8 +38,7 @@ use std::time::Instant;
 
 use context::SocketContext;
 use driver::Driver;
-use engine::membership::ClusterMembers;
-use engine::membership::attributes::FoundingId;
+use engine::membership::{ClusterMembers, FoundingId};
 use engine::replica::handshake::{Listing, PeerState};
 use engine::replica::message::Message;
 use engine::types::{Member, MemberId};
@@ -372,7 +371,7 @@ fn merge_urls(members: &ClusterMembers, announced: &mut PeerUrls) -> PeerUrls {
 
 #[cfg(test)]
 mod tests {
-    use engine::membership::record::MemberRow;
+    use engine::membership::MemberRow;
 
     use super::*;
 

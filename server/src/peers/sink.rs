@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::membership::version::ClusterVersion;
+use engine::membership::ClusterVersion;
 use engine::replica::handshake::{Listing, PeerState, Refusal};
 use engine::replica::message::Message;
 use engine::types::MemberId;

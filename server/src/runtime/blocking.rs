@@ -53,7 +53,7 @@ const KIND_COUNT: usize = 8;
 fn limits(cpus: usize) -> [(JobKind, usize); KIND_COUNT] {
     let half_of_cpus = (cpus / 2).max(1);
     [
-        (JobKind::ColdRead, engine::mvcc::history::cold::READS_MAX),
+        (JobKind::ColdRead, engine::mvcc::history::READS_MAX),
         (JobKind::FileWrite, 4),
         (JobKind::ClientHandshake, HANDSHAKES_MAX.min(half_of_cpus)),
         (JobKind::PeerHandshake, HANDSHAKES_MAX.min(half_of_cpus)),

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use engine::membership::attributes::Founding;
-use engine::mvcc::history::purpose::ReadBytes;
+use engine::membership::Founding;
+use engine::mvcc::history::ReadBytes;
 use engine::replica::view::StartupPhase;
 use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause, TransferProgress};
 use engine::request::AlarmKind;

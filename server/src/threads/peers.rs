@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use engine::membership::version::ClusterVersion;
+use engine::membership::ClusterVersion;
 use engine::replica::Replica;
 use engine::replica::handshake::{Listing, PeerState, Refusal};
 use engine::replica::message::Message;

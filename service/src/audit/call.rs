@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use engine::auth::Auth;
-use engine::auth::permission::Access;
+use engine::auth::{Access, Auth};
 use engine::error::ApiError;
 use engine::request::KeyRange;
 use engine::response::Response;

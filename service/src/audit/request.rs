@@ -3,8 +3,7 @@
 //! Requests are decoded with the decoders of their handlers, so that no encoding can mean one key to the audit
 //! log and another to the store.
 
-use engine::auth::AuthRequest;
-use engine::auth::permission::Access;
+use engine::auth::{Access, AuthRequest};
 use engine::membership::MemberChange;
 use engine::request::{DeleteRange, KeyRange, Op, Put, Txn};
 use engine::types::LeaseId;

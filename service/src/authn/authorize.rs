@@ -7,8 +7,8 @@
 //! A check may have to read the store, so it returns a nested result. The outer error is a cache miss, after
 //! which the check must be repeated. The inner result is the decision.
 
-use engine::apply::authorize::Authorizer;
-use engine::auth::permission::Access;
+use engine::apply::Authorizer;
+use engine::auth::Access;
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
 use engine::replica::Replica;

@@ -14,9 +14,8 @@ pub(crate) mod passwords;
 use std::sync::Arc;
 use std::time::Instant;
 
-use engine::auth::Principal;
+use engine::auth::{Principal, TokenLookup};
 use engine::error::ApiError;
-use engine::replica::TokenLookup;
 use engine::replica::view::ReadStore;
 use net::grpc::Metadata;
 

@@ -8,12 +8,11 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::mvcc::scan::Budget;
 use engine::replica::Fatal;
 use engine::replica::view::ReadStore;
 use engine::types::Revision;
 use net::grpc::{Code, Status};
-use storage::sched::{BYTES_PER_UNIT, QUANTUM, Task};
+use storage::sched::{BYTES_PER_UNIT, Budget, QUANTUM, Task};
 
 use crate::calls::lifecycle::OpenCalls;
 use crate::calls::pins::Pins;

@@ -10,15 +10,14 @@
 
 use std::time::Instant;
 
-use engine::mvcc::history::prefetch::Prefetch;
-use engine::mvcc::scan::Budget;
+use engine::mvcc::history::Prefetch;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
 use engine::types::Revision;
 use net::grpc::Status;
 use net::h2::TURN_BYTES;
-use storage::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
+use storage::sched::{BYTES_PER_UNIT, Budget, QUANTUM, Scheduler, Task};
 
 use crate::calls::lifecycle::OpenCalls;
 use crate::calls::pins::{self, Pins};

@@ -7,11 +7,10 @@
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::mvcc::CacheMiss;
-use engine::mvcc::history::prefetch::Prefetch;
+use engine::mvcc::history::Prefetch;
 use engine::mvcc::history::record::Record;
 use engine::mvcc::range::Progress;
-use engine::mvcc::range_stream::RangeStream;
+use engine::mvcc::{CacheMiss, RangeStream};
 use engine::replica::view::ReadStore;
 use engine::types::{Revision, Seq};
 use net::grpc::Status;

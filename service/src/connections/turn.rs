@@ -4,8 +4,8 @@
 //! chooses a connection, and the connection chooses a call.
 
 use engine::mvcc::CacheMiss;
-use engine::mvcc::scan::Budget;
 use net::grpc::{CallHandle, Status};
+use storage::sched::Budget;
 
 use crate::connections::Transport;
 

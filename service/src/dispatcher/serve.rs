@@ -6,10 +6,10 @@
 
 use std::time::Instant;
 
-use engine::apply::work;
+use engine::apply::{self, authorization_units};
 use engine::auth::Principal;
 use engine::error::ApiError;
-use engine::lease::lessor::RenewalBlocker;
+use engine::lease::RenewalBlocker;
 use engine::membership::MemberChange;
 use engine::replica::WriteTimings;
 use engine::replica::message::LeaseTimes;
@@ -521,9 +521,9 @@ impl Dispatcher {
             return Some(Outcome::Waiting(Some(Resource::Proposals)));
         }
         let mut estimate =
-            work::estimate(&replica.store().view().index, &write, self.writes.changes_in_flight());
+            apply::estimate(&replica.store().view().index, &write, self.writes.changes_in_flight());
         if let principal @ Principal::User(..) = caller.principal() {
-            let units = work::authorization_units(replica.auth(), principal, &write);
+            let units = authorization_units(replica.auth(), principal, &write);
             estimate.units = estimate.units.saturating_add(units);
         }
         let charges = self.writes.charges(client, message.len(), estimate);

@@ -22,7 +22,7 @@
 use std::borrow::Cow;
 
 use engine::error::ApiError;
-use engine::membership::attributes::Founding;
+use engine::membership::Founding;
 use engine::replica::StuckCause;
 use engine::request::AlarmKind;
 use engine::types::Member;

@@ -16,7 +16,7 @@
 //! `/leases`) do not exist. Because the responses otherwise look like etcd's, a joining member relies on the
 //! [`SERVER`] header to recognize a Kontiki cluster.
 
-use engine::membership::attributes::{Founding, Origin};
+use engine::membership::{Founding, Origin};
 use engine::types::Member;
 use serde::Serialize;
 

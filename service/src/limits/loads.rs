@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::mvcc::history::cold::READS_MAX;
+use engine::mvcc::history::READS_MAX;
 use engine::replica::CallId;
 
 use crate::ids::ClientId;

@@ -12,7 +12,7 @@
 
 use std::time::{Duration, Instant};
 
-use engine::apply::work::Estimate;
+use engine::apply::Estimate;
 use engine::replica::PartialWrite;
 use storage::sched::BYTES_PER_UNIT;
 use storage::seeded;

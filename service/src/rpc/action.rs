@@ -7,10 +7,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::lease::lessor::RenewalBlocker;
+use engine::lease::RenewalBlocker;
 use engine::membership::MemberChange;
-use engine::mvcc::CacheMiss;
-use engine::mvcc::range_stream::RangeStream;
+use engine::mvcc::{CacheMiss, RangeStream};
 use engine::replica::Replica;
 use engine::replica::StuckCause;
 use engine::replica::message::LeaseTimes;

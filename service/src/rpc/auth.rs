@@ -7,8 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use engine::auth::permission::{Access, Permission};
-use engine::auth::{AuthRequest, AuthResponse};
+use engine::auth::{Access, AuthRequest, AuthResponse, Permission};
 use engine::error::ApiError;
 use engine::replica::Replica;
 use net::grpc::Code;

@@ -18,8 +18,8 @@
 //! needs its next batch. [`FillStatus`] reports which of these happened, and the caller resumes after
 //! supplying what was missing.
 
+use engine::mvcc::RangeChunk;
 use engine::mvcc::range::LazyKvList;
-use engine::mvcc::range_stream::RangeChunk;
 use engine::response::{KvList, Pairs, Response};
 use engine::types::Seq;
 use net::pb::wire::{Fields, VARINT_LEN_MAX, len_tag, write_varint};

@@ -36,7 +36,7 @@ pub mod scan;
 pub(crate) mod testing;
 pub(crate) mod work;
 
-use engine::apply::read_txn;
+use engine::apply::is_read_only;
 use engine::replica::Replica;
 use engine::request::{Txn, Write};
 use net::pb::wire::Malformed;
@@ -85,7 +85,7 @@ pub fn classify(method: Method, message: &[u8], txn_ops_max: usize) -> Result<Re
         Method::Kv(KvMethod::Range) => Request::Read(Read::Range(hot::decode_range(message)?)),
         Method::Kv(KvMethod::RangeStream) => Request::Read(Read::Stream(hot::decode_range(message)?)),
         Method::Kv(KvMethod::Txn) => match hot::decode_txn(message, txn_ops_max)? {
-            txn if read_txn::is_read_only(&txn) => Request::Read(Read::Txn(txn)),
+            txn if is_read_only(&txn) => Request::Read(Read::Txn(txn)),
             txn => Request::ForReplica(ReplicaRequest::Txn { txn, is_validated: false }),
         },
         _ => Request::ForReplica(ReplicaRequest::Encoded(method, message)),

@@ -4,7 +4,7 @@
 //! The response is written from its last byte to its first, because the length of a nested message precedes
 //! the message (see `pb::reverse`). One pass is therefore enough, however deeply transactions are nested.
 
-use engine::mvcc::range_stream::RangeChunk;
+use engine::mvcc::RangeChunk;
 use engine::request::AlarmKind;
 use engine::response::{
     DeleteResponse, KvList, Kvs, OpResponse, Pairs, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,

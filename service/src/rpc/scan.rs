@@ -4,14 +4,14 @@
 
 use std::time::Instant;
 
-use engine::apply::read_txn::ReadTxn;
+use engine::apply::ReadTxn;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::mvcc::range::{Progress, RangeTask};
-use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::response::Response;
-use engine::snapshot::bbolt::leases::LeaseCopy;
+use engine::snapshot::bbolt::LeaseCopy;
 use engine::types::Revision;
+use storage::sched::Budget;
 
 use super::header::{Header, HeaderIds};
 use super::lease::scans::{LeaseKeyScan, LeaseListScan};

@@ -5,8 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::mvcc::range::LazyKvList;
-use engine::mvcc::scan::KeyScan;
-use engine::mvcc::view::ReadPoint;
+use engine::mvcc::{KeyScan, ReadPoint};
 use engine::request::{AlarmKind, Filter, KeyRange};
 use engine::response::{
     DeleteResponse, KvList, Kvs, OpResponse, Pairs, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,

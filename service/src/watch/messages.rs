@@ -9,14 +9,13 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use engine::error::ApiError;
-use engine::mvcc::CacheMiss;
-use engine::mvcc::scan::Budget;
-use engine::mvcc::view::View;
+use engine::mvcc::{CacheMiss, View};
 use engine::request::KeyRange;
 use engine::types::{Revision, Seq};
 use engine::watch::{Batch, CreateError, CreateRequest, Event, Events, Filter, Message, Next, Options};
 use net::pb::wire::{Fields, Malformed, len_field_len, put_len_prefix, put_varint_field, varint_len};
 use storage::pager::page::ReadPages;
+use storage::sched::Budget;
 
 use crate::rpc::header::HeaderIds;
 

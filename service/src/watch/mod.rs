@@ -11,12 +11,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Instant;
 
-use engine::auth::permission::Access;
+use engine::auth::Access;
 use engine::error::ApiError;
-use engine::mvcc::CacheMiss;
-use engine::mvcc::history::prefetch::Prefetch;
-use engine::mvcc::scan::Budget;
-use engine::mvcc::view::View;
+use engine::mvcc::history::Prefetch;
+use engine::mvcc::{CacheMiss, View};
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::request::KeyRange;
@@ -24,7 +22,7 @@ use engine::types::{Revision, Seq};
 use engine::watch::{StreamId, WatchCounts, Watchers};
 use net::grpc::{Code, Status};
 use storage::pager::page::ReadPages;
-use storage::sched::{Task, Wakeup};
+use storage::sched::{Budget, Task, Wakeup};
 
 use crate::audit::AuditedCall;
 use crate::authn::{Caller, Credentials};

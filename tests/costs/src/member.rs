@@ -11,8 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
-use engine::auth::Principal;
-use engine::auth::tokens::TokenLookup;
+use engine::auth::{Principal, TokenLookup};
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, CallId, Replica, open};
 use engine::request::Write;

@@ -1,7 +1,6 @@
 //! The data with which a member is filled, and the words by which requests can refer to it.
 
-use engine::auth::permission::{Access, Permission};
-use engine::auth::{AuthRequest, ROOT};
+use engine::auth::{Access, AuthRequest, Permission, ROOT};
 use engine::replica::Replica;
 use engine::request::{KeyRange, LeaseGrant, Op, Put, Txn, Write};
 use engine::types::LeaseId;

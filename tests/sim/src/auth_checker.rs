@@ -9,8 +9,7 @@
 //! all members.
 
 use engine::apply::ApplyResult;
-use engine::auth::permission::{Access, Permission};
-use engine::auth::{Auth, AuthRequest, Principal};
+use engine::auth::{Access, Auth, AuthRequest, Permission, Principal};
 use engine::response::Response;
 use storage::disk::pcg::Pcg;
 

@@ -271,7 +271,7 @@ impl Request {
             Request::Op(op) => match op.to_engine() {
                 request::Op::Put(put) => Write::Put(put),
                 request::Op::DeleteRange(delete) => Write::DeleteRange(delete),
-                request::Op::Txn(txn) if engine::apply::read_txn::is_read_only(&txn) => return None,
+                request::Op::Txn(txn) if engine::apply::is_read_only(&txn) => return None,
                 request::Op::Txn(txn) => Write::Txn(txn),
                 other => unreachable!("simulated clients never send {other:?}"),
             },

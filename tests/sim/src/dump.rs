@@ -14,13 +14,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use engine::membership::ClusterMembers;
-use engine::membership::record::MemberRow;
-use engine::mvcc::CacheMiss;
-use engine::mvcc::hash::parts::{self, HashPart, Predecessor, RecordPart};
-use engine::mvcc::hash::rows::BucketRow;
+use engine::membership::{ClusterMembers, MemberRow};
+use engine::mvcc::hash::{HashPart, Predecessor, RecordPart, read_row};
 use engine::mvcc::history::record::Record;
-use engine::mvcc::index::table::Table;
+use engine::mvcc::index::Table;
+use engine::mvcc::{BucketRow, CacheMiss};
 use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::types::{LeaseId, Seq};
@@ -160,7 +158,7 @@ impl<'a> DumpReader<'a> {
     /// rows.
     fn check_hash_parts(&self, replica: &Replica) -> Result<u64, DumpError> {
         let (mut rows, mut from, mut row) = (0, Seq(1), Vec::new());
-        while let Some(last) = parts::read_row(&replica.view().index, from, &mut row)? {
+        while let Some(last) = read_row(&replica.view().index, from, &mut row)? {
             // The parts of reclaimed records stay visible until the next version is published.
             let is_wrong = |stored: &&RecordPart| match self.parts.get(&stored.seq) {
                 Some(part) => *part != (stored.part, stored.prev),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use engine::replica::message::{Message, SnapshotBody};
-use engine::snapshot::transfer::SnapshotChunk;
+use engine::snapshot::SnapshotChunk;
 use engine::types::Seq;
 use raft::{LogIndex, Payload};
 use storage::disk::pcg::Pcg;

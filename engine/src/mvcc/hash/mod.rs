@@ -9,10 +9,10 @@
 //! etcd or here. They are computed from the changes since the previous compaction; see
 //! [`kept_rows`].
 
-pub mod kept_rows;
-pub mod live_set;
-pub mod parts;
-pub mod rows;
+mod kept_rows;
+mod live_set;
+pub(crate) mod parts;
+pub(crate) mod rows;
 
 use std::collections::VecDeque;
 
@@ -26,6 +26,9 @@ use crate::mvcc::view::View;
 use crate::types::{Revision, Seq};
 use kept_rows::{KeptRows, KeptRowsUpdate};
 use rows::{BucketScan, RowPurpose};
+
+pub use parts::{HashPart, Predecessor, RecordPart, read_row};
+pub use rows::part_of;
 
 /// Number of compaction hashes that are kept.
 pub const COMPACTIONS_MAX: usize = 10;

@@ -39,22 +39,22 @@
 mod batch;
 mod bookmarks;
 mod buffer_pool;
-pub mod chunk;
-pub mod chunk_cache;
-pub mod cold;
-pub mod delta;
-pub mod directory;
+pub(crate) mod chunk;
+mod chunk_cache;
+pub(crate) mod cold;
+pub(crate) mod delta;
+pub(crate) mod directory;
 mod fetch;
-pub mod flush;
-pub mod import;
-pub mod jump;
-pub mod prefetch;
-pub mod purpose;
+mod flush;
+pub(crate) mod import;
+mod jump;
+pub(crate) mod prefetch;
+pub(crate) mod purpose;
 pub mod record;
 mod records;
 mod rewrite;
-pub mod run;
-pub mod scrub;
+pub(crate) mod run;
+pub(crate) mod scrub;
 mod segments;
 
 use std::collections::BTreeMap;
@@ -69,22 +69,27 @@ use storage::disk::{
 
 use crate::types::{Revision, Seq};
 use buffer_pool::BufferPool;
-use chunk::{ActiveChunk, ChunkError, RecordTable};
+use chunk::ChunkError;
 use chunk_cache::ChunkCache;
 use cold::{ColdRecords, LoadRequest, StartedLoad};
 use delta::HistoryDelta;
-use directory::{ChunkInfo, FinishedChunk};
+use directory::FinishedChunk;
 use flush::{FlushProgress, WriteQueue};
-use import::HistoryImporter;
-use jump::JumpTable;
-use purpose::ReadBytes;
 use record::{Change, CorruptRecord, NewRecord, Record};
 use rewrite::{LoadedChunk, Rewrites};
 use segments::SegmentTable;
 
 pub use bookmarks::KnownVersions;
+pub use chunk::{ActiveChunk, RecordTable};
+pub use cold::READS_MAX;
+pub use directory::ChunkInfo;
+pub use import::HistoryImporter;
+pub use jump::JumpTable;
+pub use prefetch::Prefetch;
+pub use purpose::{ReadBytes, ReadPurpose};
 pub use records::Records;
 pub use rewrite::{ChunkReader, RecordSummary};
+pub use run::verify_chunk;
 
 /// Size limits of the history, in bytes.
 #[derive(Clone, Copy, Debug)]

@@ -103,7 +103,7 @@ impl History {
     /// Validates a chunk that was loaded as a whole, and caches it for sequential readers.
     pub(super) fn install_run(&mut self, first: Seq, data: Bytes) -> Result<(), HistoryError> {
         let info = self.records.finished.find_by_seq(first).expect("a loaded chunk is in the directory").info;
-        let table = Arc::new(verify(&info, &data)?);
+        let table = Arc::new(verify_chunk(&info, &data)?);
         self.records.cold.cache_chunk(info, table, data);
         Ok(())
     }
@@ -115,7 +115,7 @@ impl History {
 ///
 /// Returns [`HistoryError::Corrupt`] if the table or a record is invalid, and [`HistoryError::Format`] if the
 /// chunk has another format.
-pub fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
+pub fn verify_chunk(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
     // A corrupt header does no harm, because the index repeats its fields.
     if let Err(error @ ChunkError::UnknownFormat(_)) = parse_header(data) {
         return Err(HistoryError::in_chunk(info.file(), info.offset, error));

@@ -61,7 +61,7 @@ impl History {
     /// Returns [`HistoryError::Corrupt`] if the data is not as it was written.
     pub fn verify_extent(&self, extent: &ScrubExtent, data: &[u8]) -> Result<(), HistoryError> {
         match *extent {
-            ScrubExtent::Finished(info) => run::verify(&info, data).map(drop),
+            ScrubExtent::Finished(info) => run::verify_chunk(&info, data).map(drop),
             ScrubExtent::Active { segment, offset, .. } => match &self.records.active {
                 Some(active) if !active.bytes().starts_with(data) => Err(HistoryError::Corrupt(format!(
                     "{} is corrupt: the chunk at offset {offset} differs from what was written",

@@ -37,27 +37,32 @@ use storage::seeded;
 
 use crate::request::{KeyRange, RangeEnd};
 
-pub mod bulk;
-pub mod check;
-pub mod cursor;
-pub mod entry;
+pub(crate) mod bulk;
+mod check;
+mod cursor;
+pub(crate) mod entry;
 mod items;
-pub mod layout;
-pub mod lenient;
+pub(crate) mod layout;
+pub(crate) mod lenient;
 mod merge;
 mod node;
 mod overflow;
-pub mod read;
-pub mod table;
-pub mod write;
+mod read;
+pub(crate) mod table;
+mod write;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
 use cursor::{Cursor, StartBound};
-use entry::{EntryStart, KeyEntry};
-use table::{Table, TreeKey};
+use entry::EntryStart;
+use table::TreeKey;
 use write::PreviousEntry;
+
+pub use check::TreeCheck;
+pub use entry::KeyEntry;
+pub use layout::CHAIN_MAX;
+pub use table::Table;
 
 /// Identifies one version of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

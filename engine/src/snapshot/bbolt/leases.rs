@@ -29,7 +29,7 @@ pub fn held_bytes(leases: &Leases) -> usize {
 /// # Errors
 ///
 /// Returns a [`CacheMiss`] if an index page must be loaded first. The same type reports a corrupt row.
-pub fn read_all<R: ReadPages>(view: &View<'_, R>) -> Result<Leases, CacheMiss> {
+pub fn read_all_leases<R: ReadPages>(view: &View<'_, R>) -> Result<Leases, CacheMiss> {
     let mut copy = LeaseCopy::default();
     while !copy.scan(view, &mut { Budget::SLICE })? {}
     Ok(copy.leases)
@@ -147,7 +147,7 @@ mod tests {
                 assert!(slices < 1000, "the copy makes no progress");
             };
             assert!(slices > 30, "{slices} slices");
-            assert_eq!(leases, world.read(read_all));
+            assert_eq!(leases, world.read(read_all_leases));
         }
     }
 
@@ -165,6 +165,6 @@ mod tests {
                 Err(miss) => world.load(miss),
             }
         };
-        assert_eq!(leases, world.read(read_all));
+        assert_eq!(leases, world.read(read_all_leases));
     }
 }

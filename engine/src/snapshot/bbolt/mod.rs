@@ -13,8 +13,13 @@
 //! The gRPC messages are in the `service` crate. The format and its names come from go.etcd.io/bbolt
 //! (`page.go`, `meta.go`) and etcd's `server/storage/schema`.
 
-pub mod contents;
-pub mod image;
+mod contents;
+mod image;
 pub mod layout;
-pub mod leases;
-pub mod tree;
+mod leases;
+mod tree;
+
+pub use contents::{BucketRows, SnapshotMetadata, SourceCluster, lease_value, read_source};
+pub use image::{DIGEST_LEN, Image};
+pub use leases::{LeaseCopy, Leases, read_all_leases};
+pub use tree::{PageOutput, TreeWriter};

@@ -6,7 +6,7 @@
 //!
 //! The member's previous state is not touched until the checkpoint is durable; its files are deleted afterwards.
 
-pub mod hint;
+pub(crate) mod hint;
 mod sort;
 
 use std::collections::BTreeSet;

@@ -25,9 +25,9 @@
 //! failure before the new index's meta page is durable leaves the old state intact, and a spool without a
 //! `Commit` is discarded.
 
-pub mod chunk;
-pub mod install;
-pub mod spool;
+pub(crate) mod chunk;
+pub(crate) mod install;
+pub(crate) mod spool;
 
 #[cfg(test)]
 mod tests;

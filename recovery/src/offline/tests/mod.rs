@@ -15,7 +15,7 @@ use engine::mvcc::hash::HashTask;
 use engine::mvcc::range::Progress;
 use engine::replica::{CallId, Config, Event, Replica, open};
 use engine::request::{Compact, DeleteRange, KeyRange, LeaseGrant, Put, Write};
-use engine::snapshot::bbolt::contents::read_source;
+use engine::snapshot::bbolt::read_source;
 use engine::types::{LeaseId, MemberId, Revision};
 use storage::disk::mem::MemDisk;
 use storage::disk::{Disk, FileName, Op};

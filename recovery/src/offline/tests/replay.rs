@@ -1,7 +1,7 @@
 //! Tests that the writes after the checkpoint keep their results although the users or parts of the WAL are lost.
 
 use engine::auth::{AuthRequest, Principal, ROOT};
-use engine::mvcc::index::table::Table;
+use engine::mvcc::index::Table;
 use engine::request::{
     Alarm, AlarmAction, AlarmKind, Compare, CompareResult, CompareTarget, Op as TxnOp, Txn,
 };

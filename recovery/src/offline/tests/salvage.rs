@@ -3,10 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use engine::auth::permission::{Access, Permission};
-use engine::auth::{AuthRequest, Principal, ROOT};
-use engine::mvcc::hash::rows::RowKey;
-use engine::mvcc::index::table::Table;
+use engine::auth::{Access, AuthRequest, Permission, Principal, ROOT};
+use engine::mvcc::RowKey;
+use engine::mvcc::index::Table;
 use engine::request::{Compare, CompareResult, CompareTarget, Op as TxnOp, Txn};
 use engine::salvage::{LossReport, PLACEHOLDER};
 use engine::wire::KeyValue;

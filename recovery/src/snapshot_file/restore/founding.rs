@@ -3,8 +3,8 @@
 //! The members of a cluster are restored separately, so they cannot agree on a random number. They agree on a
 //! hash instead, which differs if they are given different snapshots or different flags.
 
-use engine::membership::attributes::{Founding, FoundingId, Origin};
-use engine::mvcc::store::StoreState;
+use engine::membership::{Founding, FoundingId, Origin};
+use engine::mvcc::StoreState;
 use sha1::{Digest, Sha1};
 use storage::wal::EntryId;
 

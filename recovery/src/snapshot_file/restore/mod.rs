@@ -15,17 +15,13 @@ mod links;
 mod plan;
 
 use engine::checkpoint_meta::IndexedConfState;
-use engine::membership::attributes::ClusterAttributes;
-use engine::membership::record::MemberRow;
-use engine::mvcc::hash::rows;
-use engine::mvcc::history::HistoryConfig;
-use engine::mvcc::history::import::HistoryImporter;
-use engine::mvcc::history::jump::JumpTable;
+use engine::membership::{ClusterAttributes, MemberRow};
+use engine::mvcc::StoreState;
+use engine::mvcc::hash::part_of;
 use engine::mvcc::history::record::{self, Change, NewRecord, Record};
-use engine::mvcc::index::table::Table;
-use engine::mvcc::store::StoreState;
-use engine::snapshot::build::hint::Hint;
-use engine::snapshot::build::{BuildError, NewIndex, StoreBuilder};
+use engine::mvcc::history::{HistoryConfig, HistoryImporter, JumpTable};
+use engine::mvcc::index::Table;
+use engine::snapshot::{BuildError, Hint, NewIndex, StoreBuilder};
 use engine::types::{LeaseId, Member, Revision, Seq};
 use raft::ConfState;
 use storage::disk::mem::MemDisk;
@@ -262,7 +258,7 @@ impl KeyImporter {
         let record = Record::trusted(&self.unsealed);
         self.builder
             .add(Hint::from_fields(&record, &kv).expect("the row was validated when it was parsed"))?;
-        self.builder.add_part(rows::part_of(&record));
+        self.builder.add_part(part_of(&record));
         Ok(())
     }
 

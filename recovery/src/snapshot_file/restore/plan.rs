@@ -8,12 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 
-use engine::auth::Auth;
-use engine::auth::record::{self as auth, AuthRow};
-use engine::lease::record::{self as lease, Lease, TTL_MAX};
-use engine::mvcc::hash::rows::RowKey;
-use engine::mvcc::index::table::Table;
-use engine::mvcc::store::{self, StoreState};
+use engine::auth::{self, Auth, AuthRow};
+use engine::lease::{self, Lease, TTL_MAX};
+use engine::mvcc::index::Table;
+use engine::mvcc::{RowKey, StoreState, parse_alarm_row};
 use engine::request::AlarmKind;
 use engine::types::{LeaseId, MemberId, Revision, Seq};
 use engine::wire::{self, KeyValue};
@@ -447,7 +445,7 @@ pub fn read_alarms(
     for key in database.rows("alarm")?.into_keys() {
         let [member, kind] = decode_varint_fields(&key).ok_or_else(|| Error::malformed_row("alarm", &key))?;
         let row = u8::try_from(kind).ok().map(|kind| alarm_row(member as u64, kind));
-        match row.and_then(|row| store::parse_alarm_row(&row)) {
+        match row.and_then(|row| parse_alarm_row(&row)) {
             Some(alarm) => alarms.push(alarm),
             None => {
                 warnings.push(format!("left out an alarm of member {member:x} with the unknown type {kind}"))

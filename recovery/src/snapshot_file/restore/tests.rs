@@ -7,19 +7,14 @@ use std::time::{Duration, Instant};
 use engine::apply::ApplyTask;
 use engine::auth::{Auth, Principal, User};
 use engine::command::{self, RequestId};
-use engine::mvcc::CacheMiss;
-use engine::mvcc::hash::rows::RowKey;
-use engine::mvcc::hash::{HashTask, KvHash, parts};
+use engine::mvcc::hash::{HashTask, KvHash, read_row};
 use engine::mvcc::range::Progress;
-use engine::mvcc::view::View;
+use engine::mvcc::{CacheMiss, RowKey, View};
 use engine::replica::open::{self, OpenedReplica};
 use engine::replica::{CallId, Config, Event, Replica, WritableStore};
 use engine::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
-use engine::snapshot::bbolt::contents::SnapshotMetadata;
-use engine::snapshot::bbolt::image::Image;
 use engine::snapshot::bbolt::layout::put_meta;
-use engine::snapshot::bbolt::leases;
-use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use engine::snapshot::bbolt::{Image, PageOutput, SnapshotMetadata, TreeWriter, read_all_leases};
 use engine::types::MemberId;
 use engine::wire::{self, KeyValue};
 use storage::disk::mem::MemDisk;
@@ -226,7 +221,7 @@ fn image(store: &WritableStore) -> (Vec<u8>, SnapshotMetadata) {
         compacted: view.compacted,
         alarms: vec![(MemberId(300), AlarmKind::NoSpace)],
         members: vec![Member { id: MemberId(99), name: "old".into(), ..Member::default() }],
-        leases: leases::read_all(&view).unwrap(),
+        leases: read_all_leases(&view).unwrap(),
         auth,
         ..SnapshotMetadata::default()
     };
@@ -259,7 +254,7 @@ fn restored_member_has_the_state_of_the_snapshot() {
         assert_eq!(member.read(|view| keys(view, revision)), keys(&store.view(), revision).unwrap());
         assert_eq!(member.read(|view| hash(view, revision)), hash(&store.view(), revision).unwrap());
     }
-    assert_eq!(member.read(leases::read_all), metadata.leases);
+    assert_eq!(member.read(read_all_leases), metadata.leases);
     for id in [LeaseId(7), LeaseId(-8)] {
         assert_eq!(member.read(|view| attached(view, id)), attached(&store.view(), id).unwrap());
     }
@@ -485,13 +480,13 @@ fn restored_store_has_the_hash_part_of_every_record() {
         assert!(!store.reclaim_state().has_parts_to_write(store.history()), "{count} rows");
         member.read(|view| {
             let (mut stored, mut row, mut from) = (Vec::new(), Vec::new(), Seq(1));
-            while let Some(last) = parts::read_row(&view.index, from, &mut row)? {
+            while let Some(last) = read_row(&view.index, from, &mut row)? {
                 stored.append(&mut row);
                 from = Seq(last.0 + 1);
             }
             assert_eq!(stored.len() as u64, view.history.last_seq().0);
             for (seq, part) in (1..).map(Seq).zip(stored) {
-                assert_eq!(part, rows::part_of(&view.history.record(seq)?.unwrap()));
+                assert_eq!(part, part_of(&view.history.record(seq)?.unwrap()));
             }
             Ok(())
         });

@@ -3,7 +3,7 @@
 //! The procedure expects two groups of members. An unfinished rollback leaves a third: members that have run Kontiki
 //! since before it, and that reject a member which is imported again. `docs/internals/rollback.md` gives the reason.
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use engine::types::Member;
 
 use super::report::CheckResult;

@@ -8,8 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::apply::alarm_error;
-use engine::auth::permission::Access;
-use engine::auth::{Auth, AuthRequest, Principal};
+use engine::auth::{Access, Auth, AuthRequest, Principal};
 use engine::checkpoint_meta::NORMAL;
 use engine::command::{self, Command};
 use engine::replica::Replica;

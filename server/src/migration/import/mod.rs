@@ -30,7 +30,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::replica::markers;
+use engine::replica::mark_imported;
 use recovery::snapshot_file::read::Database;
 use recovery::snapshot_file::restore::{self, RestorePlan};
 use storage::deletion::{self, Evidence};
@@ -316,7 +316,7 @@ fn write_own_files(
         let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(member, wal)?)?;
         put_store(&mut disk)?;
         write_wal(log, &mut disk)?;
-        Ok(markers::mark_imported(&mut disk)?)
+        Ok(mark_imported(&mut disk)?)
     };
     write().inspect_err(|_| {
         // The first error is the one to report. The next start removes whatever is left.

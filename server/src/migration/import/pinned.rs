@@ -128,7 +128,7 @@ fn read_last_path(read_at: ReadAt<'_>, mut offset: u64, page_bytes: u64, len: u6
 #[cfg(test)]
 mod tests {
     use engine::snapshot::bbolt::layout::put_meta;
-    use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+    use engine::snapshot::bbolt::{PageOutput, TreeWriter};
 
     use super::*;
 

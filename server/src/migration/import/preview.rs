@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use engine::membership::attributes::FoundingId;
-use engine::membership::record::MemberRow;
+use engine::membership::{FoundingId, MemberRow};
 use engine::types::{Member, MemberId};
 use recovery::offline::peers::peer_urls;
 use recovery::snapshot_file::read::Database;

@@ -6,9 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use engine::checkpoint_meta::IndexedConfState;
-use engine::membership::MemberChange;
-use engine::membership::attributes::{ClusterAttributes, Founding};
-use engine::membership::record::MemberRow;
+use engine::membership::{ClusterAttributes, Founding, MemberChange, MemberRow};
 use engine::types::Member;
 use raft::{ConfState, MemberId};
 use recovery::snapshot_file::read::{self, Database};

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 
 use engine::auth::{AuthRequest, Principal};
 use engine::command;
-use engine::membership::MemberChange;
-use engine::membership::record::MemberRow;
+use engine::membership::{MemberChange, MemberRow};
 use engine::request::{LeaseGrant, Write};
 use engine::snapshot::bbolt::layout::put_meta;
-use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use engine::snapshot::bbolt::{PageOutput, TreeWriter};
 use engine::types::{LeaseId, Member};
 use net::pb::wire::{put_len_prefix, put_varint_field};
 use proptest::prelude::*;

@@ -1,11 +1,9 @@
 //! Tests that the import reads what a rollback encodes. `import::tests` checks the states of the directory, and
 //! `tests/process/import` uses real etcd.
 
-use engine::auth::permission::{Access, Permission};
-use engine::auth::{AuthRequest, Principal};
+use engine::auth::{Access, AuthRequest, Permission, Principal};
 use engine::command::{self, RequestId};
-use engine::membership::MemberChange;
-use engine::membership::change::MemberProposal;
+use engine::membership::{MemberChange, MemberProposal};
 use engine::request::*;
 use engine::types::{LeaseId, Member, MemberId};
 use proptest::collection::vec;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use engine::mvcc::history::purpose::ReadPurpose;
+use engine::mvcc::history::ReadPurpose;
 use engine::replica::{Condition, StuckCause};
 use engine::types::{Member, MemberId};
 use net::usage::UsageReport;

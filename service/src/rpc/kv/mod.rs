@@ -10,11 +10,11 @@
 
 pub mod hot;
 
-use engine::apply::read_txn::{self, ReadTxn};
-use engine::auth::permission::Access;
+use engine::apply::{ReadTxn, is_serializable};
+use engine::auth::Access;
 use engine::error::ApiError;
+use engine::mvcc::RangeStream;
 use engine::mvcc::range::{RangeTask, is_single, read_one};
-use engine::mvcc::range_stream::RangeStream;
 use engine::replica::view::ReadStore;
 use engine::replica::{QuotaCheck, Replica};
 use engine::request::{Range, SortOrder, SortTarget, Txn, Write};
@@ -52,7 +52,7 @@ impl Read<'_> {
     pub fn is_serializable(&self) -> bool {
         match self {
             Read::Range(range) | Read::Stream(range) => range.serializable,
-            Read::Txn(txn) => read_txn::is_serializable(txn),
+            Read::Txn(txn) => is_serializable(txn),
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use engine::auth::permission::Access;
+use engine::auth::Access;
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
 use engine::replica::Replica;

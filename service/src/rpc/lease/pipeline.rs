@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::lease::lessor::{LeaderRound, Renewal, RenewalBlocker};
+use engine::lease::{LeaderRound, Renewal, RenewalBlocker};
 use engine::replica::message::LeaseTimes;
 use engine::replica::{Confirmation, Replica};
 use engine::types::LeaseId;

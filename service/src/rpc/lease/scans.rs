@@ -4,14 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Instant;
 
-use engine::auth::permission::Access;
+use engine::auth::Access;
 use engine::error::ApiError;
 use engine::mvcc::range::Progress;
-use engine::mvcc::scan::Budget;
 use engine::replica::Replica;
 use engine::replica::message::LeaseTimes;
 use engine::request::KeyRange;
 use engine::types::LeaseId;
+use storage::sched::Budget;
 
 use super::{AttachedKeys, encode_time_to_live, push_lease};
 use crate::authn::Caller;

@@ -7,13 +7,12 @@
 pub mod snapshot;
 
 use engine::error::ApiError;
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::replica::Replica;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
 use engine::response::Response;
-use engine::snapshot::bbolt::contents::{SnapshotMetadata, SourceCluster};
-use engine::snapshot::bbolt::leases::Leases;
+use engine::snapshot::bbolt::{Leases, SnapshotMetadata, SourceCluster};
 use engine::types::MemberId;
 use net::grpc::Code;
 use net::pb;

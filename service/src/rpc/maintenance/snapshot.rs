@@ -4,18 +4,16 @@
 //! its SHA-256 digest. Each message reports the number of image bytes that remain and the storage version,
 //! and has no header.
 
-use engine::mvcc::CacheMiss;
 use engine::mvcc::range::Progress;
-use engine::mvcc::scan::Budget;
-use engine::mvcc::view::View;
-use engine::snapshot::bbolt::contents::SnapshotMetadata;
-use engine::snapshot::bbolt::image::Image;
+use engine::mvcc::{CacheMiss, View};
+use engine::snapshot::bbolt::{Image, SnapshotMetadata};
 use engine::types::Revision;
 use net::pb;
 use net::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use net::pb::wire::Malformed;
 use prost::Message;
 use storage::pager::page::ReadPages;
+use storage::sched::Budget;
 
 use crate::version::EtcdVersion;
 

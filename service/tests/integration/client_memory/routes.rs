@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use engine::mvcc::hash::HashTask;
-use engine::mvcc::scan::Budget;
 use net::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use net::pb::etcdserverpb::watch_request::RequestUnion;
 use net::pb::etcdserverpb::{self as pb, request_op::Request};
@@ -11,6 +10,7 @@ use net::pb::{v3electionpb, v3lockpb};
 use prost::Message;
 use service::route::KvMethod;
 use service::route::{Method, ROUTES, Route, RpcKind};
+use storage::sched::Budget;
 
 use super::probe::{Probe, Scenario, check};
 use super::store::{self, LEASE, long_key, op};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use engine::membership::attributes::{Founding, FoundingId, Origin};
+use engine::membership::{Founding, FoundingId, Origin};
 use engine::replica::{CallId, Config, Event, Fatal, ReadStart, Replica, open};
 use engine::request::{Put, Write};
 use engine::response::Response;

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use engine::apply::ApplyResult;
-use engine::membership::MemberChange;
-use engine::membership::version::VersionSupport;
+use engine::membership::{MemberChange, VersionSupport};
 use raft::Term;
 use storage::disk::pcg::Pcg;
 

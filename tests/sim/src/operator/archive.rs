@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use recovery::plan::{EarlierData, founding_name};
 use recovery::source::{Source, SourceKind};
 

@@ -4,7 +4,7 @@
 //! clients write to them, some lag, and copies are saved at any moment. The members then stop one by one, and each may lose
 //! its data, a part of it, or its host.
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use storage::disk::FileName;
 
 use super::host::member_of;

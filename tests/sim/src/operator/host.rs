@@ -3,15 +3,15 @@
 
 use std::time::Instant;
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::mvcc::range::Progress;
-use engine::mvcc::scan::Budget;
 use engine::replica::{CallId, Fatal, Replica, Work};
 use engine::types::{Member, MemberId};
 use storage::disk::FileName;
 use storage::disk::mem::{Fault, MemDisk};
+use storage::sched::Budget;
 
 use super::known_data::{Contents, KEY_COUNT, Version};
 use super::markers::FailedWrites;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use engine::mvcc::hash::KvHash;
 use engine::wire::KeyValue;
 use storage::disk::pcg::Pcg;

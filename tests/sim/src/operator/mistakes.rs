@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use engine::membership::attributes::{FoundingId, Origin};
+use engine::membership::{FoundingId, Origin};
 use storage::disk::{Disk, FileName};
 use storage::wal::Entry;
 

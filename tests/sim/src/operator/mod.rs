@@ -32,7 +32,7 @@ mod tools;
 
 use std::time::Duration;
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use storage::disk::FileName;
 
 use crate::outcome::Outcome;

@@ -3,7 +3,7 @@
 //! The descriptions of the sources and the decision are those of the command, from the crate `recovery`. This module only
 //! stands in for the files between them, and for the operator. `plan_checks` judges the result.
 
-use engine::membership::attributes::FoundingId;
+use engine::membership::FoundingId;
 use recovery::plan::{
     Findings, Limits, MembersError, Plan, PlanError, PlanOptions, Proposal, RankError, Unreadable, foundings,
     propose,

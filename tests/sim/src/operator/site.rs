@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use engine::membership::attributes::{Founding, FoundingId, Origin};
+use engine::membership::{Founding, FoundingId, Origin};
 use engine::quarantine;
 use engine::replica::handshake::{Listing, StopReason};
 use engine::replica::message::Message;

@@ -5,10 +5,9 @@ use std::io;
 use std::rc::Rc;
 
 use engine::checkpoint_meta::IndexedConfState;
-use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
-use engine::membership::record::MemberRow;
+use engine::membership::{ClusterAttributes, Founding, FoundingId, MemberRow};
 use engine::replica::force_new_cluster::force_new_cluster;
-use engine::replica::markers;
+use engine::replica::mark_imported;
 use engine::types::Member;
 use engine::wire::KeyValue;
 use raft::{ConfState, MemberId};
@@ -277,7 +276,7 @@ impl Site {
         while let Some((token, op)) = writer.poll(true) {
             writer.on_completed(token, disk.run(op)).expect("the disk works");
         }
-        markers::mark_imported(&mut disk).expect("the disk works");
+        mark_imported(&mut disk).expect("the disk works");
         let directory = Directory::with_data(disk, identity.cluster, Vec::new());
         self.replace_directory(host, directory, &format!("imports {:?} to {last:?}", log.applied));
         Ok(())

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use engine::error::ApiError;
-use engine::lease::lessor::Renewal;
-use engine::membership::version::VersionSupport;
+use engine::lease::Renewal;
+use engine::membership::VersionSupport;
 use engine::replica::CallId;
 use engine::replica::message::{HashBody, Message};
 use engine::types::LeaseId;

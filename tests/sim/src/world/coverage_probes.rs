@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::error::ApiError;
 use engine::replica::message::{HashBody, Message, SnapshotBody};
-use engine::snapshot::transfer::SnapshotChunk;
+use engine::snapshot::SnapshotChunk;
 use engine::types::Seq;
 use raft::{LogIndex, MemberId, Payload, Raft, ReadRound, Role, Term};
 

@@ -10,10 +10,10 @@ use engine::mvcc::CacheMiss;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::mvcc::index::{self, IndexView, Root};
 use engine::mvcc::range::Progress;
-use engine::mvcc::scan::Budget;
 use engine::replica::{CallId, Event, ReadStart};
 use engine::request::KeyRange;
 use storage::pager;
+use storage::sched::Budget;
 
 use super::{Node, Process, RunError, World};
 use crate::call::{Keys, Op, Range, Reply, Request};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine::apply::ApplyResult;
 use engine::error::ApiError;
-use engine::lease::lessor::Renewal;
+use engine::lease::Renewal;
 use engine::membership::MemberChange;
 use engine::response::Response;
 use engine::types::{Member, MemberId};

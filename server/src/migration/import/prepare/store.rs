@@ -9,7 +9,7 @@ use std::io;
 use std::time::Instant;
 
 use engine::membership::ClusterMembers;
-use engine::replica::passive::PassiveFollower;
+use engine::replica::PassiveFollower;
 use engine::types::{Member, Revision};
 use recovery::snapshot_file::compare::{CompareError, compare};
 use recovery::snapshot_file::read::Database;
