@@ -82,7 +82,7 @@ impl AuthorizeTask {
 ///
 /// Returns the error with which the write would be denied. Unless it is a login, the write of a caller that is
 /// anonymous or does not exist is denied even if it names no key. Applying must accept such a write, as etcd does.
-pub fn check_credentials<R: ReadPages>(
+pub(crate) fn check_credentials<R: ReadPages>(
     auth: &Auth,
     view: &View<'_, R>,
     principal: Principal<'_>,

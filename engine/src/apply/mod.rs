@@ -43,11 +43,11 @@ use crate::types::{LeaseId, Revision};
 use decoded::{Decoded, OwnedCommand};
 use lease::RevokeTask;
 use op::OpTask;
-use txn::{BranchChoice, CheckTask};
+use txn::CheckTask;
 
 pub use authorize::{AuthorizeTask, Authorizer};
 pub use read_txn::{ReadTxn, is_read_only, is_serializable};
-pub use txn::{CompareTask, chosen_ops};
+pub use txn::{BranchChoice, CompareTask, chosen_ops};
 pub use work::{Estimate, authorization_units, estimate};
 
 /// The cost of copying one user, role or permission, in units of [`Budget`].

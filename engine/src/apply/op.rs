@@ -18,7 +18,7 @@ const DELETE_BATCH: usize = 256;
 
 /// The resumable state of one operation.
 #[derive(Debug)]
-pub enum OpTask {
+pub(super) enum OpTask {
     /// A read of a key range.
     Range(Box<RangeTask>),
     /// An operation on a single key, which completes in one step and needs no state.
@@ -29,7 +29,7 @@ pub enum OpTask {
 
 /// The resumable state of a delete of a key range.
 #[derive(Debug, Default)]
-pub struct DeleteTask {
+pub(super) struct DeleteTask {
     /// Keys that have been collected but not yet deleted.
     batch: VecDeque<(Vec<u8>, KeyEntry)>,
     /// The last key that the scan visited.
@@ -52,7 +52,7 @@ impl OpTask {
     /// # Panics
     ///
     /// Panics if `op` reads a compacted or future revision.
-    pub fn new<W: WritePages>(store: &Store<W>, op: &Op<'_>) -> Result<OpTask, CacheMiss> {
+    pub(super) fn new<W: WritePages>(store: &Store<W>, op: &Op<'_>) -> Result<OpTask, CacheMiss> {
         Ok(match op {
             Op::Range(range) if !range::is_single(range) => {
                 let task = RangeTask::new(&store.building(), range)?;
@@ -64,7 +64,7 @@ impl OpTask {
     }
 
     /// Returns an estimate of the memory that the operation holds for its response, in bytes.
-    pub fn held_bytes(&self) -> usize {
+    pub(super) fn held_bytes(&self) -> usize {
         match self {
             OpTask::Range(task) => task.held_bytes(),
             OpTask::SingleKey => 0,
@@ -73,7 +73,7 @@ impl OpTask {
     }
 
     /// Frees the previous versions that a delete has listed, and lists no more. The delete itself continues.
-    pub fn drop_response(&mut self) {
+    pub(super) fn drop_response(&mut self) {
         if let OpTask::Delete(task) = self {
             task.prev = KvList::default();
             task.is_response_dropped = true;
@@ -89,7 +89,7 @@ impl OpTask {
     /// # Panics
     ///
     /// May panic if `op` is not the operation that was passed to [`OpTask::new`], or has not been checked.
-    pub fn advance<W: WritePages>(
+    pub(super) fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,

@@ -14,7 +14,7 @@ const LEASE_COST: u64 = 64;
 
 /// Returns the estimated number of bytes that `write` adds. A write that costs 0 is accepted even if the
 /// quota is exhausted.
-pub fn cost(write: &Write<'_>) -> u64 {
+pub(crate) fn cost(write: &Write<'_>) -> u64 {
     match write {
         Write::Put(put) => put_cost(put),
         Write::Txn(txn) => txn_cost(txn),

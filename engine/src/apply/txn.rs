@@ -199,7 +199,7 @@ fn evaluate_key<R: ReadPages>(
 /// Operations are checked in execution order against the state before the transaction. A put that keeps part
 /// of the current version also needs that version to still exist when the put runs.
 #[derive(Debug, Default)]
-pub struct CheckTask {
+pub(super) struct CheckTask {
     /// The number of operations that have passed.
     passed: usize,
     /// The result of [`first_put_of_deleted_key`], which is computed in the first slice.
@@ -215,7 +215,7 @@ impl CheckTask {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first; call again once it is loaded.
-    pub fn advance<R: ReadPages>(
+    pub(super) fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         ops: &[Op<'_>],
@@ -289,7 +289,7 @@ fn check_op<R: ReadPages>(view: &View<'_, R>, op: &Op<'_>) -> Result<Result<(), 
 /// # Panics
 ///
 /// Panics if `op` is a nested transaction.
-pub fn check_single<R: ReadPages>(
+pub(super) fn check_single<R: ReadPages>(
     view: &View<'_, R>,
     op: &Op<'_>,
 ) -> Result<Result<(), ApiError>, CacheMiss> {
@@ -361,7 +361,7 @@ fn push_chosen_ops<'a>(txn: &Txn<'a>, choice: &BranchChoice, ops: &mut Vec<Op<'a
 /// # Panics
 ///
 /// Panics if `choice` was not computed for `txn`, or if the numbers of responses and operations differ.
-pub fn assemble(
+pub(super) fn assemble(
     txn: &Txn<'_>,
     choice: &BranchChoice,
     responses: Vec<OpResponse>,
@@ -391,7 +391,7 @@ fn assemble_level(
 }
 
 /// Returns whether any branch at any nesting level contains a put, and so could grow the store.
-pub fn has_puts(txn: &Txn<'_>) -> bool {
+pub(super) fn has_puts(txn: &Txn<'_>) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Txn(nested) => has_puts(nested),
         op => matches!(op, Op::Put(_)),

@@ -57,7 +57,7 @@ impl Permission {
 
 /// A union of granted key ranges that is searched in O(log n) time.
 #[derive(Debug)]
-pub struct GrantedRanges {
+pub(crate) struct GrantedRanges {
     /// The ranges, sorted by their first keys, and then by their ends.
     ranges: Vec<GrantedRange>,
     /// The positions in `ranges`, arranged as in etcd. It is built by the first check of an inverted range.
@@ -79,7 +79,7 @@ struct GrantedRange {
 impl GrantedRanges {
     /// Builds the union of `granted` in O(n log n) time. Each range must contain a key, and they must be in the
     /// order of the user's roles and of each role's permissions.
-    pub fn new<'a>(granted: impl Iterator<Item = KeyRange<'a>>) -> GrantedRanges {
+    pub(crate) fn new<'a>(granted: impl Iterator<Item = KeyRange<'a>>) -> GrantedRanges {
         let range = |(given_at, keys): (usize, KeyRange<'_>)| {
             steps::count();
             GrantedRange {
@@ -105,18 +105,18 @@ impl GrantedRanges {
     }
 
     /// Returns the number of ranges from which the union was built.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.ranges.len()
     }
 
     /// Returns whether two different ranges have the same first key.
-    pub fn has_ties(&self) -> bool {
+    pub(crate) fn has_ties(&self) -> bool {
         self.ranges.windows(2).any(|pair| pair[0].first == pair[1].first && pair[0].end != pair[1].end)
     }
 
     /// Returns whether the union contains every key in `requested`. As in etcd, a range without keys is covered
     /// only if its first key is granted.
-    pub fn covers(&self, requested: KeyRange<'_>) -> bool {
+    pub(crate) fn covers(&self, requested: KeyRange<'_>) -> bool {
         match requested.end {
             RangeEnd::Single => self.merged_end(requested.key).is_some(),
             RangeEnd::Unbounded => self.merged_end(requested.key) == Some(&ExclusiveEnd::Unbounded),
@@ -155,7 +155,7 @@ impl GrantedRanges {
     }
 
     /// Returns the end of the granted keys that follow `key` without a gap, or `None` if `key` is not granted.
-    pub fn end_from(&self, key: &[u8]) -> Option<RangeEnd<'_>> {
+    pub(crate) fn end_from(&self, key: &[u8]) -> Option<RangeEnd<'_>> {
         self.merged_end(key).map(|end| match end {
             ExclusiveEnd::Before(bound) => RangeEnd::Before(bound),
             ExclusiveEnd::Unbounded => RangeEnd::Unbounded,

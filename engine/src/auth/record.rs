@@ -23,7 +23,7 @@ const USER: u8 = b'u';
 const ROLE: u8 = b'r';
 
 /// An encoded row: its key and its value.
-pub type EncodedAuthRow = (Vec<u8>, Vec<u8>);
+pub(crate) type EncodedAuthRow = (Vec<u8>, Vec<u8>);
 
 /// A decoded row of the auth table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ fn row_key(kind: u8, name: &[u8]) -> Vec<u8> {
 }
 
 /// Decodes a row of the auth table. Returns `None` if it is malformed.
-pub fn parse_row(key: &[u8], value: &[u8]) -> Option<AuthRow> {
+pub(crate) fn parse_row(key: &[u8], value: &[u8]) -> Option<AuthRow> {
     let (&table, name) = key.split_first()?;
     let name = name.to_vec();
     Some(match table {
@@ -113,7 +113,7 @@ pub fn parse_row(key: &[u8], value: &[u8]) -> Option<AuthRow> {
 
 /// Encodes an `authpb.User`. Its field numbers are name 1, password 2, roles 3 and options 4, in which
 /// `no_password` is field 1.
-pub fn encode_user(name: &[u8], user: &User) -> Vec<u8> {
+pub(crate) fn encode_user(name: &[u8], user: &User) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes_field(&mut out, 1, name);
     put_bytes_field(&mut out, 2, &user.password);
@@ -126,7 +126,7 @@ pub fn encode_user(name: &[u8], user: &User) -> Vec<u8> {
 
 /// Encodes an `authpb.Role`. Its field numbers are name 1 and permissions 2. A permission has type 1, key 2
 /// and `range_end` 3.
-pub fn encode_role(name: &[u8], role: &Role) -> Vec<u8> {
+pub(crate) fn encode_role(name: &[u8], role: &Role) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes_field(&mut out, 1, name);
     for Permission { access, key, range_end } in &role.permissions {

@@ -44,7 +44,7 @@ pub enum AuthRequest<'a> {
 
 /// The uniform shape in which a [`command`](crate::command) stores a request: a tag for the variant, three
 /// byte strings and a one-byte argument. Unused fields are empty or zero.
-pub type AuthRequestParts<'a> = (u8, [&'a [u8]; 3], u8);
+pub(super) type AuthRequestParts<'a> = (u8, [&'a [u8]; 3], u8);
 
 /// The argument byte of a `RoleGrant` without a permission.
 const NO_PERMISSION: u8 = 255;

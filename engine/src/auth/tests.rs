@@ -190,7 +190,7 @@ fn token_expires_unless_it_is_used() {
     #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
     let (start, ttl) = (Instant::now(), Duration::from_secs(300));
     let tokens = Tokens::new(ttl, 6);
-    let (ann, invalid) = (Ok(tokens::TokenLookup::User("ann".into())), Err(ApiError::InvalidAuthToken));
+    let (ann, invalid) = (Ok(TokenLookup::User("ann".into())), Err(ApiError::InvalidAuthToken));
     tokens.add(start, "old.6".into(), "ann".into(), 3);
     assert_eq!(tokens.lookup(start, "old.6", 3), invalid);
     tokens.add(start, "abc.7".into(), "ann".into(), 3);
@@ -208,7 +208,7 @@ fn token_expires_unless_it_is_used() {
     assert_eq!(tokens.lookup(start + ttl, "abc.7", 3), ann);
     assert_eq!(tokens.lookup(start + ttl, "def.8", 3), invalid);
     for (text, auth_revision) in [("abc.7", 2), ("ghi.9", 3)] {
-        assert_eq!(tokens.lookup(start + ttl, text, auth_revision), Ok(tokens::TokenLookup::NotYetApplied));
+        assert_eq!(tokens.lookup(start + ttl, text, auth_revision), Ok(TokenLookup::NotYetApplied));
     }
     tokens.invalidate(&InvalidatedTokens::User("ann".into()));
     assert_eq!(other_thread.lookup(start + ttl, "abc.7", 3), invalid);

@@ -18,7 +18,7 @@ use crate::error::ApiError;
 
 /// The simple tokens that one member knows. Clones refer to the same table.
 #[derive(Clone, Debug)]
-pub struct Tokens {
+pub(crate) struct Tokens {
     table: Arc<RwLock<Table>>,
     time_to_live: Duration,
     /// The index of the last log entry when the member started.
@@ -74,13 +74,13 @@ impl Tokens {
     ///
     /// Tokens created by entries up to `last_index_at_start` are ignored even if those entries are replayed,
     /// because the time of their last use is unknown.
-    pub fn new(time_to_live: Duration, last_index_at_start: u64) -> Tokens {
+    pub(crate) fn new(time_to_live: Duration, last_index_at_start: u64) -> Tokens {
         Tokens { table: Arc::default(), time_to_live, last_index_at_start }
     }
 
     /// Adds the token `text` for `user`, as part of a version with the auth revision `auth_revision`. Tokens
     /// must be added in log order. Also removes expired tokens, at most once per second.
-    pub fn add(&self, now: Instant, text: String, user: String, auth_revision: u64) {
+    pub(crate) fn add(&self, now: Instant, text: String, user: String, auth_revision: u64) {
         let Some(index) = log_index_of(&text).filter(|index| *index > self.last_index_at_start) else {
             return;
         };
@@ -105,7 +105,12 @@ impl Tokens {
     ///
     /// Returns [`ApiError::InvalidAuthToken`] if the token is malformed, expired or invalidated, or if it is
     /// unknown although a later token has been added.
-    pub fn lookup(&self, now: Instant, text: &str, auth_revision: u64) -> Result<TokenLookup, ApiError> {
+    pub(crate) fn lookup(
+        &self,
+        now: Instant,
+        text: &str,
+        auth_revision: u64,
+    ) -> Result<TokenLookup, ApiError> {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         match table.by_text.get(text).filter(|token| !token.is_expired(now, self.time_to_live)) {
             Some(token) if token.auth_revision > auth_revision => Ok(TokenLookup::NotYetApplied),
@@ -121,7 +126,7 @@ impl Tokens {
     }
 
     /// Copies the tokens of `earlier`, which must be another table, with their expiry times.
-    pub fn inherit(&self, earlier: &Tokens) {
+    pub(crate) fn inherit(&self, earlier: &Tokens) {
         let earlier = earlier.table.read().unwrap_or_else(PoisonError::into_inner);
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         for (text, token) in &earlier.by_text {
@@ -131,7 +136,7 @@ impl Tokens {
     }
 
     /// Removes the tokens that an auth request has invalidated.
-    pub fn invalidate(&self, invalidated: &InvalidatedTokens) {
+    pub(crate) fn invalidate(&self, invalidated: &InvalidatedTokens) {
         let table = || self.table.write().unwrap_or_else(PoisonError::into_inner);
         match invalidated {
             InvalidatedTokens::None => {}
@@ -142,6 +147,6 @@ impl Tokens {
 }
 
 /// Returns the index of the log entry that created the token `text`, or `None` if the token is malformed.
-pub fn log_index_of(text: &str) -> Option<u64> {
+pub(crate) fn log_index_of(text: &str) -> Option<u64> {
     text.rsplit_once('.')?.1.parse().ok()
 }

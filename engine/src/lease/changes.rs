@@ -12,23 +12,23 @@ use crate::types::LeaseId;
 
 /// The store's list of unpublished changes to leases, and the subscribers that receive them.
 #[derive(Debug, Default)]
-pub struct LeaseChanges {
+pub(crate) struct LeaseChanges {
     unpublished: Vec<LeaseId>,
     subscribers: RefCell<Vec<Weak<Mutex<BTreeSet<LeaseId>>>>>,
 }
 
 /// The leases that have changed since a task last read them. Dropping this value ends the subscription.
 #[derive(Debug, Default)]
-pub struct ChangedLeases(Arc<Mutex<BTreeSet<LeaseId>>>);
+pub(crate) struct ChangedLeases(Arc<Mutex<BTreeSet<LeaseId>>>);
 
 impl LeaseChanges {
     /// Records that lease `id` was created, updated or removed in the version that is being built.
-    pub fn record(&mut self, id: LeaseId) {
+    pub(crate) fn record(&mut self, id: LeaseId) {
         self.unpublished.push(id);
     }
 
     /// Passes the recorded changes to all subscribers.
-    pub fn publish(&mut self) {
+    pub(crate) fn publish(&mut self) {
         let subscribers = self.subscribers.get_mut();
         subscribers.retain(|subscriber| subscriber.strong_count() > 0);
         for subscriber in subscribers.iter().filter_map(Weak::upgrade) {
@@ -38,7 +38,7 @@ impl LeaseChanges {
     }
 
     /// Returns a set that receives all changes that are published from now on.
-    pub fn subscribe(&self) -> ChangedLeases {
+    pub(crate) fn subscribe(&self) -> ChangedLeases {
         let (changed, mut subscribers) = (ChangedLeases::default(), self.subscribers.borrow_mut());
         subscribers.retain(|subscriber| subscriber.strong_count() > 0);
         subscribers.push(Arc::downgrade(&changed.0));
@@ -49,12 +49,12 @@ impl LeaseChanges {
 impl ChangedLeases {
     /// Returns whether a store reports to this set. That is not the case for the default value, or once the
     /// store has been closed.
-    pub fn is_subscribed(&self) -> bool {
+    pub(crate) fn is_subscribed(&self) -> bool {
         Arc::weak_count(&self.0) > 0
     }
 
     /// Returns the IDs of the changed leases. The subscriber removes those that it has read again.
-    pub fn ids(&self) -> MutexGuard<'_, BTreeSet<LeaseId>> {
+    pub(crate) fn ids(&self) -> MutexGuard<'_, BTreeSet<LeaseId>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

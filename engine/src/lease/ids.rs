@@ -8,13 +8,13 @@ use crate::types::{LeaseId, MemberId};
 
 /// A generator of lease IDs for one process run of one member.
 #[derive(Clone, Debug)]
-pub struct LeaseIds {
+pub(crate) struct LeaseIds {
     next: u64,
 }
 
 impl LeaseIds {
     /// Creates a generator for `member`. `nonce` is a random number chosen for this process run.
-    pub fn new(member: MemberId, nonce: u64) -> LeaseIds {
+    pub(crate) fn new(member: MemberId, nonce: u64) -> LeaseIds {
         let start = nonce & ((1 << 40) - 1);
         LeaseIds { next: (member.0 & 0xffff) << 48 | start << 8 }
     }
@@ -23,7 +23,7 @@ impl LeaseIds {
     ///
     /// It can collide by chance with an ID from another member or an earlier run, so the caller must check
     /// that it is not in use.
-    pub fn next_id(&mut self) -> LeaseId {
+    pub(crate) fn next_id(&mut self) -> LeaseId {
         loop {
             self.next = self.next.wrapping_add(1);
             let id = LeaseId((self.next & i64::MAX as u64) as i64);

@@ -16,5 +16,5 @@ pub(crate) mod ids;
 pub(crate) mod lessor;
 pub(crate) mod record;
 
-pub use lessor::{LEASE_CHECKPOINT_INTERVAL, LeaderRound, Renewal, RenewalBlocker};
+pub use lessor::{LEASE_CHECKPOINT_INTERVAL, LeaderRound, Lessor, LessorStats, Renewal, RenewalBlocker};
 pub use record::{Lease, TTL_MAX, parse_row, row};

@@ -46,7 +46,7 @@ pub fn parse_row(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
 }
 
 /// Returns the key of the row that attaches `key` to lease `id`.
-pub fn attachment_row(id: LeaseId, key: &[u8]) -> Vec<u8> {
+pub(crate) fn attachment_row(id: LeaseId, key: &[u8]) -> Vec<u8> {
     [&row(id)[..], key].concat()
 }
 
@@ -55,7 +55,7 @@ pub fn attachment_row(id: LeaseId, key: &[u8]) -> Vec<u8> {
 /// # Panics
 ///
 /// Panics if `row` is shorter than 8 bytes.
-pub fn attached_key(row: &[u8]) -> &[u8] {
+pub(crate) fn attached_key(row: &[u8]) -> &[u8] {
     &row[8..]
 }
 

@@ -150,7 +150,7 @@ impl MemberProposal {
 }
 
 /// Returns the context of the log entry that adds an initial member to a new cluster.
-pub fn bootstrap_context(initial_member: &Member) -> Bytes {
+pub(crate) fn bootstrap_context(initial_member: &Member) -> Bytes {
     if *initial_member == (Member { id: initial_member.id, ..Member::default() }) {
         return Bytes::new();
     }

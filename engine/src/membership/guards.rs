@@ -9,7 +9,7 @@ use crate::types::{Member, MemberId};
 
 /// The health of a member, as observed by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerHealth {
+pub(crate) enum PeerHealth {
     /// The leader has not received a message from the member recently.
     Down,
     /// The member reports that it makes no progress. It may still be needed for a quorum, but must not be relied on.
@@ -28,7 +28,7 @@ pub enum PeerHealth {
 ///
 /// Returns [`ChangeRejection::NotEnoughStartedMembers`] if the started voters would not form a quorum after
 /// the change, and [`ChangeRejection::UnhealthyCluster`] if the healthy voters would not.
-pub fn check(
+pub(crate) fn check(
     membership: &ClusterMembers,
     change: &MemberChange,
     health: impl Fn(MemberId) -> PeerHealth,

@@ -23,4 +23,4 @@ pub use change::{MemberChange, MemberProposal};
 pub use cluster_members::ClusterMembers;
 pub use record::MemberRow;
 pub use rejection::ChangeRejection;
-pub use version::{ClusterVersion, TooOld, VersionSupport};
+pub use version::{ClusterVersion, EntryType, TooOld, VersionSupport};

@@ -21,7 +21,7 @@ const REMOVED: u8 = 2;
 const CLUSTER: u8 = 3;
 
 /// The key of the row that holds the attributes of the cluster.
-pub const CLUSTER_KEY: [u8; 8] = [0; 8];
+pub(crate) const CLUSTER_KEY: [u8; 8] = [0; 8];
 
 /// A decoded row of the member table.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -108,7 +108,7 @@ impl VersionSupport {
     pub const CURRENT: VersionSupport = VersionSupport { latest: ClusterVersion(2), imitated_new_type: None };
 
     /// Returns whether an entry of type `entry` may be proposed in a cluster of version `cluster`.
-    pub fn allows(&self, entry: EntryType, cluster: ClusterVersion) -> bool {
+    pub(crate) fn allows(&self, entry: EntryType, cluster: ClusterVersion) -> bool {
         cluster >= if self.imitated_new_type == Some(entry) { self.latest } else { entry.introduced_in() }
     }
 

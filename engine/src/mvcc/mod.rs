@@ -42,11 +42,11 @@ pub(crate) mod view;
 use storage::pager::page::PageNo;
 
 pub use hash::rows::{BucketRow, BucketScan, RowKey, RowPurpose};
-pub use range_stream::{RangeChunk, RangeStream};
-pub use reclaim::Reclaim;
+pub use range_stream::{RangeChunk, RangeStream, RangeSummary};
+pub use reclaim::{Reclaim, ReclaimStats};
 pub use scan::KeyScan;
 pub use store::{Store, StoreState, parse_alarm_row};
-pub use view::{ReadPoint, View};
+pub use view::{KeyVersion, ReadPoint, View};
 
 /// The reason why a read cannot continue: data must be loaded from disk first, or the stored data is corrupt.
 ///

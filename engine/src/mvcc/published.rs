@@ -12,7 +12,7 @@ use crate::types::{Revision, Seq};
 
 /// One published version of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Published {
+pub(crate) struct Published {
     /// The root of the index.
     pub root: Root,
     /// The current revision and the compaction revision.
@@ -36,7 +36,7 @@ impl Published {
     };
 
     /// Encodes every field except the root page number, which the pager publishes separately.
-    pub fn tag(&self) -> Tag {
+    pub(crate) fn tag(&self) -> Tag {
         [
             u64::from(self.auth_generation) << 32 | u64::from(self.root.height),
             self.root.live,
@@ -49,7 +49,7 @@ impl Published {
     }
 
     /// Decodes a version that was published with [`Published::tag`].
-    pub fn of(version: &Version) -> Published {
+    pub(crate) fn of(version: &Version) -> Published {
         let Some(page) = version.root else { return Published::EMPTY };
         let [generation_and_height, live, entries, revision, compacted, next_seq, term] = version.tag;
         Published {

@@ -77,7 +77,7 @@ impl KeyScan {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] from the store or from `each`. The next call visits the same key again.
-    pub fn advance<R: ReadPages>(
+    pub(crate) fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,

@@ -349,7 +349,7 @@ impl<W: WritePages> Store<W> {
     }
 
     /// Returns a set that receives the ID of every lease whose change is published from now on.
-    pub fn subscribe_to_leases(&self) -> ChangedLeases {
+    pub(crate) fn subscribe_to_leases(&self) -> ChangedLeases {
         self.lease_changes.subscribe()
     }
 
@@ -479,7 +479,11 @@ impl<W: WritePages> Store<W> {
     ///
     /// Panics if the open transaction has changes, or if `watermark` is above the published compaction
     /// revision.
-    pub fn reclaim(&mut self, watermark: Revision, budget: &mut ReclaimBudget) -> Result<bool, CacheMiss> {
+    pub(crate) fn reclaim(
+        &mut self,
+        watermark: Revision,
+        budget: &mut ReclaimBudget,
+    ) -> Result<bool, CacheMiss> {
         assert!(!self.is_changed(), "cannot reclaim inside a transaction");
         assert!(
             watermark <= self.published.1.compacted,
@@ -490,7 +494,7 @@ impl<W: WritePages> Store<W> {
     }
 
     /// Sets how much copying reclaim accepts in order to free space.
-    pub fn set_reclaim_mode(&mut self, mode: ReclaimMode) {
+    pub(crate) fn set_reclaim_mode(&mut self, mode: ReclaimMode) {
         self.reclaim.set_mode(mode);
     }
 
@@ -586,7 +590,7 @@ impl<W: WritePages> Store<W> {
 }
 
 /// The key under which [`Table::Misc`] stores the Raft configuration.
-pub const MEMBERS_ROW: &[u8] = b"members";
+pub(crate) const MEMBERS_ROW: &[u8] = b"members";
 
 /// Encodes the row key of an alarm: the big-endian member ID followed by one byte for the kind.
 fn alarm_row(member: MemberId, kind: AlarmKind) -> [u8; 9] {

@@ -135,7 +135,7 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page or a record must be loaded first.
-    pub fn get_at(&self, key: &[u8], at: ReadPoint) -> Result<Option<KeyVersion>, CacheMiss> {
+    pub(crate) fn get_at(&self, key: &[u8], at: ReadPoint) -> Result<Option<KeyVersion>, CacheMiss> {
         match self.index.get(key)? {
             Some(entry) => self.version_at(key, &entry, at),
             None => Ok(None),

@@ -15,5 +15,5 @@ pub(crate) mod transfer;
 
 pub use build::hint::Hint;
 pub use build::{BuildError, NewIndex, StoreBuilder};
-pub use transfer::SnapshotChunk;
 pub use transfer::install::install;
+pub use transfer::{SnapshotChunk, SnapshotHeader};

@@ -27,7 +27,7 @@ use crate::steps;
 /// # Errors
 ///
 /// Returns [`ApiError::DuplicateKey`] if the branch violates the rules in the module documentation.
-pub fn check(ops: &[Op<'_>]) -> Result<(), ApiError> {
+pub(crate) fn check(ops: &[Op<'_>]) -> Result<(), ApiError> {
     // Fast path for most transactions: a single operation cannot conflict unless it is a nested transaction.
     if let [] | [Op::Range(_) | Op::Put(_) | Op::DeleteRange(_)] = ops {
         return Ok(());

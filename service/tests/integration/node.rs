@@ -177,7 +177,7 @@ impl Node {
     /// Starts a member whose directory has the markers of an import from etcd.
     pub(crate) fn imported(change: impl FnOnce(&mut replica::Config)) -> Node {
         let mut disk = MemDisk::new();
-        replica::markers::mark_imported(&mut disk).unwrap();
+        replica::mark_imported(&mut disk).unwrap();
         Node::open(disk, 1 << 40, Instant::now(), change)
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 ///
 /// That one tick counts so that leases still expire if one pause follows another.
 #[derive(Clone, Copy, Debug)]
-pub struct LeaseClock {
+pub(crate) struct LeaseClock {
     /// The driver's time when the clock was last advanced.
     advanced_at: Instant,
     /// The lease time at that moment.
@@ -20,7 +20,7 @@ pub struct LeaseClock {
 
 impl LeaseClock {
     /// Creates a clock that a running member advances at least once per `tick`. A gap of `pause_min` or more is a pause.
-    pub fn new(now: Instant, tick: Duration, pause_min: Duration) -> LeaseClock {
+    pub(crate) fn new(now: Instant, tick: Duration, pause_min: Duration) -> LeaseClock {
         LeaseClock { advanced_at: now, time: now, tick, pause_min }
     }
 

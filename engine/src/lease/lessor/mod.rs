@@ -34,7 +34,7 @@ use storage::sched::Budget;
 use storage::seeded;
 
 pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
-pub use clock::LeaseClock;
+pub(crate) use clock::LeaseClock;
 
 use super::record::Lease;
 use crate::caller::Caller;
@@ -44,11 +44,11 @@ use checkpoint::LeaseCheckpoints;
 use promotion::Promotion;
 
 /// The time between two checks for expired leases.
-pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of revocations that have been proposed but have not completed. A client's write can wait for all of
 /// them.
-pub const REVOKES_MAX: usize = 128;
+pub(crate) const REVOKES_MAX: usize = 128;
 
 /// The steps of the budget for examining a lease.
 const EXAMINATION_STEPS: u32 = 4;
@@ -109,7 +109,7 @@ pub struct LeaderRound {
 
 /// Lease counters since the process started, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct LessorStats {
     /// The number of leases granted.
     pub granted: u64,
     /// The number of leases revoked, including expired ones.
@@ -123,7 +123,7 @@ pub struct Stats {
 }
 
 /// Maximum number of granted TTLs that are buffered for metrics.
-pub const TTLS_MAX: usize = 4096;
+pub(crate) const TTLS_MAX: usize = 4096;
 
 /// The in-memory state of one lease. The fields after `promotion` are valid only while the timer is running.
 #[derive(Clone, Copy, Debug)]
@@ -188,7 +188,7 @@ pub struct Lessor {
     waiting: BTreeMap<LeaseId, Vec<Caller>>,
     /// Renewals that wait for [`Lessor::promote`], with their deadlines, oldest first.
     waiting_for_primary: VecDeque<(Instant, Caller)>,
-    stats: Stats,
+    stats: LessorStats,
 }
 
 impl Lessor {
@@ -196,7 +196,7 @@ impl Lessor {
     ///
     /// An expired lease that has not been revoked after `retry` is revoked again. `interval` is
     /// the time between lease checkpoints, or `None` to disable them.
-    pub fn new(
+    pub(crate) fn new(
         leases: impl Iterator<Item = (LeaseId, Lease)>,
         clock: LeaseClock,
         retry: Duration,
@@ -216,7 +216,7 @@ impl Lessor {
             checkpoints: LeaseCheckpoints::new(interval),
             waiting: BTreeMap::new(),
             waiting_for_primary: VecDeque::new(),
-            stats: Stats::default(),
+            stats: LessorStats::default(),
         }
     }
 
@@ -442,7 +442,7 @@ impl Lessor {
     }
 
     /// Returns the counters.
-    pub fn stats(&self) -> &Stats {
+    pub fn stats(&self) -> &LessorStats {
         &self.stats
     }
 

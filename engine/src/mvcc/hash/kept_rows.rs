@@ -84,7 +84,7 @@ impl Run {
 /// The *position* of a record's row is twice its sequence number, which leaves room for the
 /// [bump row](crate::mvcc::hash::rows) between two records.
 #[derive(Debug, Default)]
-pub struct KeptRows {
+pub(super) struct KeptRows {
     runs: VecDeque<Run>,
     count: u64,
 }
@@ -92,12 +92,12 @@ pub struct KeptRows {
 impl KeptRows {
     /// Returns an estimate of the heap memory that the rows hold, in bytes. A run stays until the next compaction
     /// even if it has lost all its rows.
-    pub fn held_bytes(&self) -> u64 {
+    pub(super) fn held_bytes(&self) -> u64 {
         self.count * ROW_BYTES + (self.runs.capacity() * size_of::<Run>()) as u64
     }
 
     /// Appends the row of the record `seq`, or the bump row if that is `None`.
-    pub fn push(&mut self, seq: Option<Seq>, part: HashPart) {
+    pub(super) fn push(&mut self, seq: Option<Seq>, part: HashPart) {
         let position =
             seq.map_or_else(|| self.runs.back().map_or(0, Run::last_position) + 1, |seq| 2 * seq.0);
         let row = Checksum { crc: part.crc, len: part.row_len() };
@@ -152,7 +152,7 @@ impl KeptRows {
 ///
 /// The reclaim watermark must not exceed [`KeptRowsUpdate::pin`] while it runs.
 #[derive(Debug)]
-pub struct KeptRowsUpdate {
+pub(super) struct KeptRowsUpdate {
     from: Revision,
     /// The first and the last record after `from` that the new compaction covers.
     changes: (Seq, Seq),
@@ -176,7 +176,7 @@ enum Stage {
 impl KeptRowsUpdate {
     /// Starts to update `rows`, which the compaction at `from` has kept, for a later one. The rows are
     /// appended to the CRC-32C `hash`. `changes` are the first and the last record between the two compactions.
-    pub fn new(rows: KeptRows, from: Revision, changes: (Seq, Seq), hash: u32) -> KeptRowsUpdate {
+    pub(super) fn new(rows: KeptRows, from: Revision, changes: (Seq, Seq), hash: u32) -> KeptRowsUpdate {
         KeptRowsUpdate {
             from,
             changes,
@@ -188,12 +188,12 @@ impl KeptRowsUpdate {
     }
 
     /// Returns the revision of the earlier compaction.
-    pub fn pin(&self) -> Revision {
+    pub(super) fn pin(&self) -> Revision {
         self.from
     }
 
     /// Returns an estimate of the heap memory that the update holds, in bytes.
-    pub fn held_bytes(&self) -> u64 {
+    pub(super) fn held_bytes(&self) -> u64 {
         self.old.held_bytes() + self.new.held_bytes()
     }
 
@@ -202,7 +202,7 @@ impl KeptRowsUpdate {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if data must be loaded first. The update resumes where it stopped.
-    pub fn advance<R: ReadPages>(
+    pub(super) fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,

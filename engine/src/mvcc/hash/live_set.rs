@@ -25,7 +25,7 @@ use crate::types::Seq;
 
 /// The set of each key's newest record at one revision, built incrementally from a scan of the index.
 #[derive(Debug)]
-pub struct LiveSet {
+pub(super) struct LiveSet {
     at: ReadPoint,
     /// The highest sequence number that will be queried. Later records are not stored.
     bound: Seq,
@@ -47,7 +47,7 @@ const _: () = assert!(size_of::<Block>() as u64 * 8 == BLOCK_RECORDS);
 impl LiveSet {
     /// Starts building the set of each key's newest record as of `at`, including tombstones. Records after
     /// `bound` are left out.
-    pub fn new(at: ReadPoint, bound: Seq) -> LiveSet {
+    pub(super) fn new(at: ReadPoint, bound: Seq) -> LiveSet {
         let complete = bound == Seq(0);
         LiveSet { at, bound, after: None, later: None, complete, any_live: false, blocks: BTreeMap::new() }
     }
@@ -59,7 +59,7 @@ impl LiveSet {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page or a chunk must be loaded first. No progress is lost.
-    pub fn advance<R: ReadPages>(
+    pub(super) fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
@@ -143,7 +143,7 @@ impl LiveSet {
 
     /// Returns whether record `seq` is in the set. The set must be complete, and `seq` must not exceed the
     /// bound.
-    pub fn contains(&self, seq: Seq) -> bool {
+    pub(super) fn contains(&self, seq: Seq) -> bool {
         debug_assert!(
             self.complete && seq <= self.bound,
             "the set is incomplete, or record {seq} is beyond its bound {:?}",
@@ -153,7 +153,7 @@ impl LiveSet {
     }
 
     /// Returns the first record in the set that is not before `from`, if there is one.
-    pub fn first_from(&self, from: Seq) -> Option<Seq> {
+    pub(super) fn first_from(&self, from: Seq) -> Option<Seq> {
         let words = self
             .blocks
             .range(from.0 / BLOCK_RECORDS..)
@@ -166,17 +166,17 @@ impl LiveSet {
     }
 
     /// Returns an estimate of the heap memory that the set holds, in bytes. The nodes of the map are half full.
-    pub fn held_bytes(&self) -> usize {
+    pub(super) fn held_bytes(&self) -> usize {
         2 * self.blocks.len() * size_of::<(u64, Block)>() + self.after.as_ref().map_or(0, Vec::capacity)
     }
 
     /// Returns the point in the history that the set describes.
-    pub fn at(&self) -> ReadPoint {
+    pub(super) fn at(&self) -> ReadPoint {
         self.at
     }
 
     /// Returns whether any key existed at that point. The set must be complete and have a nonzero bound.
-    pub fn any_live(&self) -> bool {
+    pub(super) fn any_live(&self) -> bool {
         self.any_live
     }
 }

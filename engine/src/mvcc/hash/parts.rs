@@ -93,7 +93,7 @@ pub struct RecordPart {
 
 /// Encodes the value of one index row.
 #[derive(Debug, Default)]
-pub struct PartsEncoder {
+pub(crate) struct PartsEncoder {
     bytes: Vec<u8>,
     /// The sequence number and revision of the last entry.
     last: (u64, i64),
@@ -101,7 +101,7 @@ pub struct PartsEncoder {
 
 impl PartsEncoder {
     /// Appends an entry. Entries must be in the order of the history.
-    pub fn push(&mut self, RecordPart { seq, main, prev, part }: RecordPart) {
+    pub(crate) fn push(&mut self, RecordPart { seq, main, prev, part }: RecordPart) {
         self.bytes.reserve(VALUE_INLINE_MAX.saturating_sub(self.bytes.len()));
         wire::put_varint(&mut self.bytes, seq.0 - self.last.0);
         wire::put_varint(&mut self.bytes, (main.0 - self.last.1) as u64);
@@ -113,17 +113,17 @@ impl PartsEncoder {
     }
 
     /// Returns whether another entry might make the value too long to be stored in a leaf.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.bytes.len() + ENTRY_BYTES_MAX > VALUE_INLINE_MAX
     }
 
     /// Returns the sequence number of the last entry, or 0 if there is none.
-    pub fn last_seq(&self) -> Seq {
+    pub(crate) fn last_seq(&self) -> Seq {
         Seq(self.last.0)
     }
 
     /// Returns the encoded entries.
-    pub fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 }

@@ -41,7 +41,7 @@ use crate::mvcc::history::record::{self, CorruptRecord, NewRecord, Record};
 use crate::types::{Revision, Seq};
 
 /// Default size of a chunk, in bytes. A record that does not fit starts a larger chunk.
-pub const DEFAULT_CHUNK_BYTES: usize = 256 * 1024;
+pub(crate) const DEFAULT_CHUNK_BYTES: usize = 256 * 1024;
 
 /// The size of a chunk's header, in bytes.
 pub(super) const HEADER_LEN: usize = 32;
@@ -432,7 +432,7 @@ impl ActiveChunk {
     /// # Panics
     ///
     /// Panics if the last record is not sealed.
-    pub fn appended_since(&self, bytes: usize, rows: usize) -> ChunkAppend {
+    pub(crate) fn appended_since(&self, bytes: usize, rows: usize) -> ChunkAppend {
         assert!(!self.has_unsealed_record, "cannot copy from a chunk whose last record is not sealed");
         ChunkAppend {
             first_seq: self.table.first_seq,
@@ -453,7 +453,7 @@ impl ActiveChunk {
 /// Bytes and table rows that were appended to the active chunk. Frontend threads use them to update their
 /// copy of it.
 #[derive(Clone, Debug)]
-pub struct ChunkAppend {
+pub(crate) struct ChunkAppend {
     first_seq: Seq,
     first_main: Revision,
     region: usize,
@@ -469,7 +469,7 @@ impl ChunkAppend {
     /// # Panics
     ///
     /// Panics if `copy` is a different chunk, or does not end where this append starts.
-    pub fn apply_to(self, copy: Option<ActiveChunk>) -> ActiveChunk {
+    pub(crate) fn apply_to(self, copy: Option<ActiveChunk>) -> ActiveChunk {
         let begin = || ActiveChunk {
             bytes: Vec::with_capacity(self.region),
             table: RecordTable::new(self.first_seq, self.first_main),
@@ -492,7 +492,7 @@ impl ChunkAppend {
 ///
 /// The sequence numbers may have gaps, and the region is only as large as its contents need.
 #[derive(Debug)]
-pub struct PackedChunk {
+pub(crate) struct PackedChunk {
     bytes: Vec<u8>,
     /// The offset of the chunk in `bytes`.
     start: usize,
@@ -501,7 +501,7 @@ pub struct PackedChunk {
 
 impl PackedChunk {
     /// Creates an empty chunk that covers the history from record `first_seq` at revision `first_main` on.
-    pub fn new(first_seq: Seq, first_main: Revision) -> PackedChunk {
+    pub(crate) fn new(first_seq: Seq, first_main: Revision) -> PackedChunk {
         PackedChunk::after(Vec::new(), first_seq, first_main)
     }
 
@@ -511,7 +511,7 @@ impl PackedChunk {
     /// # Panics
     ///
     /// Panics if `bytes` does not consist of whole blocks.
-    pub fn after(mut bytes: Vec<u8>, first_seq: Seq, first_main: Revision) -> PackedChunk {
+    pub(crate) fn after(mut bytes: Vec<u8>, first_seq: Seq, first_main: Revision) -> PackedChunk {
         let start = bytes.len();
         assert!(
             start.is_multiple_of(BLOCK_SIZE),
@@ -522,23 +522,23 @@ impl PackedChunk {
     }
 
     /// Returns the size that the chunk would take in a segment file if it were finished now, in bytes.
-    pub fn region(&self) -> usize {
+    pub(crate) fn region(&self) -> usize {
         (self.bytes.len() - self.start + self.table.encoded_len()).next_multiple_of(BLOCK_SIZE)
     }
 
     /// Returns the number of records added so far.
-    pub fn records(&self) -> u32 {
+    pub(crate) fn records(&self) -> u32 {
         self.table.len() as u32
     }
 
     /// Returns whether record `seq` has been added.
-    pub fn contains(&self, seq: Seq) -> bool {
+    pub(crate) fn contains(&self, seq: Seq) -> bool {
         self.table.find(seq).is_some()
     }
 
     /// Returns whether a table row can represent `seq` and `main`. Rows store 32-bit distances from the start
     /// of the chunk.
-    pub fn can_index(&self, seq: Seq, main: Revision) -> bool {
+    pub(crate) fn can_index(&self, seq: Seq, main: Revision) -> bool {
         seq.0 - self.table.first_seq.0 <= u64::from(u32::MAX)
             && main.0 - self.table.first_main.0 <= i64::from(u32::MAX)
     }
@@ -548,7 +548,7 @@ impl PackedChunk {
     /// # Panics
     ///
     /// Panics if [`PackedChunk::can_index`] is false for the record.
-    pub fn push(&mut self, record: &Record<'_>) {
+    pub(crate) fn push(&mut self, record: &Record<'_>) {
         self.table.push(record.seq(), record.main(), self.bytes.len() - self.start);
         self.bytes.extend_from_slice(record.bytes());
         self.bytes.resize(self.bytes.len().next_multiple_of(record::ALIGN), 0);
@@ -556,7 +556,7 @@ impl PackedChunk {
 
     /// Writes the header and the table, and returns the bytes of the whole region together with the table. The region
     /// follows the bytes that were passed to [`PackedChunk::after`].
-    pub fn finish(mut self) -> (Vec<u8>, RecordTable) {
+    pub(crate) fn finish(mut self) -> (Vec<u8>, RecordTable) {
         let region = self.region();
         self.bytes.resize(self.start + region - self.table.encoded_len(), 0);
         self.table.encode(&mut self.bytes);

@@ -38,7 +38,7 @@ use crate::types::Seq;
 /// The hand only asks whether there were any, so the count saturates at 1. It is a hint and synchronizes nothing, so
 /// accesses are relaxed.
 #[derive(Clone, Debug)]
-pub struct ReadCounter(Arc<AtomicU8>);
+pub(crate) struct ReadCounter(Arc<AtomicU8>);
 
 impl Default for ReadCounter {
     /// Starts at 1, so that a new chunk survives one full pass of the clock hand.

@@ -20,12 +20,12 @@ use crate::types::Seq;
 
 /// Maximum total size of the cached records, in bytes. Only [`REQUESTED_RECORDS_MIN`] can cause it to be
 /// exceeded.
-pub const CACHE_BYTES_MAX: usize = 32 << 20;
+pub(crate) const CACHE_BYTES_MAX: usize = 32 << 20;
 
 /// Number of most recently requested records that stay cached regardless of their size.
 ///
 /// A reader that follows the version chain of a key needs several records in memory at the same time.
-pub const REQUESTED_RECORDS_MIN: usize = 64;
+pub(crate) const REQUESTED_RECORDS_MIN: usize = 64;
 
 /// Maximum number of disk reads in flight.
 pub const READS_MAX: usize = 32;
@@ -40,7 +40,7 @@ const MAPPINGS_MAX: usize = 2;
 
 /// Maximum number of whole chunks cached for sequential readers. This is enough for several readers and their
 /// read-ahead.
-pub const CHUNKS_MAX: usize = 32;
+pub(crate) const CHUNKS_MAX: usize = 32;
 
 /// The caches of this module shrink at most by this factor. They then still hold a chunk with its read-ahead,
 /// and many batches of prefetched records.
@@ -87,11 +87,11 @@ impl LoadRequest {
 
 /// The segment number and byte offset of a chunk. Comparing it after a read shows whether reclaim has
 /// rewritten the chunk.
-pub type ChunkLocation = (u64, u64);
+pub(crate) type ChunkLocation = (u64, u64);
 
 /// A disk operation that is in flight for a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StartedLoad {
+pub(crate) struct StartedLoad {
     /// The load that was requested.
     pub request: LoadRequest,
     /// The data that is being read. It differs from `request` if a record needs its chunk's table first.
@@ -110,7 +110,7 @@ struct PendingLoad {
 
 /// Queued and in-flight loads, and a bounded cache of the records and chunks that were loaded.
 #[derive(Debug, Default)]
-pub struct ColdRecords {
+pub(crate) struct ColdRecords {
     /// All requests that are queued or in flight, to filter out duplicates.
     pending: BTreeMap<LoadRequest, PendingLoad>,
     queue: VecDeque<LoadRequest>,
@@ -133,23 +133,23 @@ pub struct ColdRecords {
 
 impl ColdRecords {
     /// Creates empty caches for a process that may use `memory_bytes`.
-    pub fn for_memory(memory_bytes: u64) -> ColdRecords {
+    pub(crate) fn for_memory(memory_bytes: u64) -> ColdRecords {
         let bytes = memory_bytes.clamp(AMPLE_MEMORY_BYTES / SHRINK_FACTOR_MAX, AMPLE_MEMORY_BYTES);
         ColdRecords { shortage: MemoryShortage(AMPLE_MEMORY_BYTES - bytes), ..ColdRecords::default() }
     }
 
     /// Creates empty caches with the same limits.
-    pub fn empty_copy(&self) -> ColdRecords {
+    pub(crate) fn empty_copy(&self) -> ColdRecords {
         ColdRecords { shortage: self.shortage, ..ColdRecords::default() }
     }
 
     /// Returns the bytes of record `seq` if it is cached.
-    pub fn record(&self, seq: Seq) -> Option<&Bytes> {
+    pub(crate) fn record(&self, seq: Seq) -> Option<&Bytes> {
         self.records.get(&seq)
     }
 
     /// Returns the table and bytes of the chunk if it is cached and has not been rewritten since.
-    pub fn chunk(&self, info: &ChunkInfo) -> Option<(&Arc<RecordTable>, &Bytes)> {
+    pub(crate) fn chunk(&self, info: &ChunkInfo) -> Option<(&Arc<RecordTable>, &Bytes)> {
         let location = |info: &ChunkInfo| (info.first_seq, info.segment, info.offset);
         let found = self.chunks.iter().find(|(read, ..)| location(read) == location(info));
         found.map(|(_, table, bytes)| (table, bytes))
@@ -158,7 +158,7 @@ impl ColdRecords {
     /// Caches a whole chunk, evicting the oldest one if [`CHUNKS_MAX`] are already cached.
     ///
     /// A chunk is as large as its largest record. With little memory, fewer of such chunks are kept.
-    pub fn cache_chunk(&mut self, info: ChunkInfo, table: Arc<RecordTable>, bytes: Bytes) {
+    pub(crate) fn cache_chunk(&mut self, info: ChunkInfo, table: Arc<RecordTable>, bytes: Bytes) {
         if self.chunks.len() == CHUNKS_MAX {
             self.chunks.pop_front();
         }
@@ -172,12 +172,12 @@ impl ColdRecords {
     }
 
     /// Queues a load, unless the same one is already queued or in flight.
-    pub fn enqueue(&mut self, request: LoadRequest) {
+    pub(crate) fn enqueue(&mut self, request: LoadRequest) {
         self.enqueue_with(request, Caching::Buffered);
     }
 
     /// Works like [`ColdRecords::enqueue`]. If a queued load is requested again, [`Caching::Direct`] wins.
-    pub fn enqueue_with(&mut self, request: LoadRequest, caching: Caching) {
+    pub(crate) fn enqueue_with(&mut self, request: LoadRequest, caching: Caching) {
         let pending = self.pending.entry(request).or_insert_with(|| {
             let queue = if caching == Caching::Direct { &mut self.list_queue } else { &mut self.queue };
             queue.push_back(request);
@@ -190,7 +190,7 @@ impl ColdRecords {
 
     /// Queues the mapping of the cold chunk that starts at `first`, unless it is pending already. If `is_urgent` is
     /// set, it goes ahead of the mappings that lists have requested.
-    pub fn enqueue_mapping(&mut self, first: Seq, is_urgent: bool) {
+    pub(crate) fn enqueue_mapping(&mut self, first: Seq, is_urgent: bool) {
         let request = LoadRequest::Mapping(first);
         if let Entry::Vacant(entry) = self.pending.entry(request) {
             entry.insert(PendingLoad { caching: Caching::Buffered, purpose: None });
@@ -203,31 +203,31 @@ impl ColdRecords {
     }
 
     /// Returns how the data of a pending `request` is to be read.
-    pub fn caching(&self, request: LoadRequest) -> Caching {
+    pub(crate) fn caching(&self, request: LoadRequest) -> Caching {
         self.pending.get(&request).map(|load| load.caching).unwrap_or_default()
     }
 
     /// Gives a pending `request` its purpose, unless it has one already.
-    pub fn set_purpose(&mut self, request: LoadRequest, purpose: ReadPurpose) {
+    pub(crate) fn set_purpose(&mut self, request: LoadRequest, purpose: ReadPurpose) {
         if let Some(load) = self.pending.get_mut(&request) {
             load.purpose.get_or_insert(purpose);
         }
     }
 
     /// Returns the purpose of a pending `request`, if a reader has asked for it.
-    pub fn purpose(&self, request: LoadRequest) -> Option<ReadPurpose> {
+    pub(crate) fn purpose(&self, request: LoadRequest) -> Option<ReadPurpose> {
         self.pending.get(&request)?.purpose
     }
 
     /// Returns whether `request` is queued or in flight.
-    pub fn is_pending(&self, request: LoadRequest) -> bool {
+    pub(crate) fn is_pending(&self, request: LoadRequest) -> bool {
         self.pending.contains_key(&request)
     }
 
     /// Removes the next request from the queue, if fewer than [`READS_MAX`] reads are in flight.
     ///
     /// The caller must follow up with [`ColdRecords::started`] or [`ColdRecords::cancel`].
-    pub fn take(&mut self) -> Option<LoadRequest> {
+    pub(crate) fn take(&mut self) -> Option<LoadRequest> {
         if !self.has_next() {
             None
         } else if self.can_map() {
@@ -238,7 +238,7 @@ impl ColdRecords {
     }
 
     /// Returns whether [`ColdRecords::take`] would return a request.
-    pub fn has_next(&self) -> bool {
+    pub(crate) fn has_next(&self) -> bool {
         let can_list = !self.list_queue.is_empty() && self.in_flight.len() < LIST_READS_MAX;
         self.in_flight.len() < READS_MAX && (!self.queue.is_empty() || self.can_map() || can_list)
     }
@@ -249,7 +249,7 @@ impl ColdRecords {
     }
 
     /// Sets `load` aside and returns `true` if it would read a table that is being read already.
-    pub fn defer_if_table_is_loading(&mut self, load: StartedLoad) -> bool {
+    pub(crate) fn defer_if_table_is_loading(&mut self, load: StartedLoad) -> bool {
         let is_loading =
             load.step != load.request && self.in_flight.values().any(|other| other.step == load.step);
         if is_loading {
@@ -259,13 +259,13 @@ impl ColdRecords {
     }
 
     /// Records that disk operation `id` is serving `load`.
-    pub fn started(&mut self, id: u64, load: StartedLoad) {
+    pub(crate) fn started(&mut self, id: u64, load: StartedLoad) {
         self.in_flight.insert(id, load);
     }
 
     /// Records that disk operation `id` has completed, and returns its load, or `None` for an unknown ID. If
     /// the operation was only the first step, the request is queued again, ahead of the others.
-    pub fn finished(&mut self, id: u64) -> Option<StartedLoad> {
+    pub(crate) fn finished(&mut self, id: u64) -> Option<StartedLoad> {
         let load = self.in_flight.remove(&id)?;
         if let LoadRequest::Table(_) = load.step {
             self.deferred.drain(..).rev().for_each(|request| self.queue.push_front(request));
@@ -279,17 +279,17 @@ impl ColdRecords {
     }
 
     /// Drops a request that was taken from the queue but needs no disk read.
-    pub fn cancel(&mut self, request: LoadRequest) {
+    pub(crate) fn cancel(&mut self, request: LoadRequest) {
         self.pending.remove(&request);
     }
 
     /// Returns whether a read of this segment is in flight.
-    pub fn is_reading(&self, segment: u64) -> bool {
+    pub(crate) fn is_reading(&self, segment: u64) -> bool {
         self.in_flight.values().any(|load| load.location.0 == segment)
     }
 
     /// Caches a record, and evicts the oldest ones if the cache is too large.
-    pub fn cache_record(&mut self, seq: Seq, bytes: Bytes) {
+    pub(crate) fn cache_record(&mut self, seq: Seq, bytes: Bytes) {
         self.cached_bytes += bytes.len();
         match self.records.insert(seq, bytes) {
             Some(old) => self.cached_bytes -= old.len(),

@@ -20,7 +20,7 @@ use crate::types::Seq;
 
 /// One change to the history that a frontend thread must apply to its [`Records`].
 #[derive(Clone, Debug)]
-pub enum HistoryDelta {
+pub(crate) enum HistoryDelta {
     /// Records or padding were appended to the active chunk.
     Appended(ChunkAppend),
     /// The active chunk was finished.
@@ -51,7 +51,7 @@ pub enum HistoryDelta {
 
 impl HistoryDelta {
     /// Returns the size of the chunk that this delta keeps in memory until it is applied, in bytes.
-    pub fn chunk_bytes(&self) -> usize {
+    pub(crate) fn chunk_bytes(&self) -> usize {
         match self {
             HistoryDelta::Finished(chunk) | HistoryDelta::Replaced { replacement: Some(chunk), .. } => {
                 chunk.bytes.as_ref().map_or(0, Bytes::len)
@@ -74,7 +74,7 @@ pub(super) struct DeltaTracker {
 /// The data that the replica thread returns to a frontend thread after a cache miss. Parts that are not in
 /// memory are absent.
 #[derive(Clone, Debug, Default)]
-pub struct LoadedData {
+pub(crate) struct LoadedData {
     table: Option<(ChunkInfo, Arc<RecordTable>)>,
     record: Option<(Seq, Bytes)>,
     run: Option<(ChunkInfo, Arc<RecordTable>, Bytes)>,
@@ -113,7 +113,7 @@ impl History {
     /// # Panics
     ///
     /// Panics if a transaction is open.
-    pub fn take_deltas(&mut self) -> Vec<HistoryDelta> {
+    pub(crate) fn take_deltas(&mut self) -> Vec<HistoryDelta> {
         assert!(!self.in_transaction, "cannot take history deltas inside a transaction");
         let Some(tracker) = &mut self.delta_tracker else { return Vec::new() };
         let mut deltas = std::mem::take(&mut tracker.deltas);
@@ -159,7 +159,7 @@ impl Records {
     /// # Panics
     ///
     /// May panic if deltas are skipped or applied out of order.
-    pub fn apply_delta(&mut self, delta: HistoryDelta) {
+    pub(crate) fn apply_delta(&mut self, delta: HistoryDelta) {
         match delta {
             HistoryDelta::Appended(append) => {
                 let active = append.apply_to(self.active.take());
@@ -201,7 +201,7 @@ impl Records {
 
     /// Returns the data that resolves a frontend thread's cache miss, to the extent that it is in memory
     /// here.
-    pub fn share_loaded(&self, miss: &CacheMiss) -> LoadedData {
+    pub(crate) fn share_loaded(&self, miss: &CacheMiss) -> LoadedData {
         let (CacheMiss::Record(seq)
         | CacheMiss::Listed(seq, _)
         | CacheMiss::Table(seq)
@@ -229,7 +229,7 @@ impl Records {
     /// Caches data from [`Records::share_loaded`] in a frontend thread's copy.
     ///
     /// A table or a whole chunk has no effect if reclaim has rewritten the chunk in the meantime.
-    pub fn install_loaded(&mut self, loaded: LoadedData) {
+    pub(crate) fn install_loaded(&mut self, loaded: LoadedData) {
         if let Some((info, table)) = loaded.table
             && let Some(slot) = self.finished.find_by_seq_mut(info.first_seq)
             && (slot.info.segment, slot.info.offset) == (info.segment, info.offset)

@@ -98,7 +98,7 @@ impl ChunkInfo {
 
 /// A directory entry: one finished chunk and its in-memory state.
 #[derive(Clone, Debug)]
-pub struct FinishedChunk {
+pub(crate) struct FinishedChunk {
     /// The chunk's range and location.
     pub info: ChunkInfo,
     /// The chunk's record table, once it has been built or loaded.
@@ -119,7 +119,7 @@ pub struct FinishedChunk {
 
 impl FinishedChunk {
     /// Creates the entry for a chunk that is only on disk.
-    pub fn cold(info: ChunkInfo) -> FinishedChunk {
+    pub(crate) fn cold(info: ChunkInfo) -> FinishedChunk {
         FinishedChunk {
             info,
             table: None,
@@ -133,7 +133,7 @@ impl FinishedChunk {
     }
 
     /// Creates the entry for a chunk that is in memory and has not been written yet.
-    pub fn unwritten(info: ChunkInfo, table: RecordTable, bytes: Bytes) -> FinishedChunk {
+    pub(crate) fn unwritten(info: ChunkInfo, table: RecordTable, bytes: Bytes) -> FinishedChunk {
         FinishedChunk {
             table: Some(Arc::new(table)),
             bytes: Some(bytes),
@@ -144,7 +144,7 @@ impl FinishedChunk {
 
     /// Returns the offset in the chunk and the padded length of record `seq`, or `None` if the table is not
     /// loaded or lacks it.
-    pub fn extent(&self, seq: Seq) -> Option<(usize, usize)> {
+    pub(crate) fn extent(&self, seq: Seq) -> Option<(usize, usize)> {
         let end = self.info.region as usize - RecordTable::tail_len(self.info.records);
         self.table.as_ref()?.extent(seq, end)
     }
@@ -152,7 +152,7 @@ impl FinishedChunk {
 
 /// All finished chunks, in ascending order of sequence number.
 #[derive(Clone, Debug, Default)]
-pub struct ChunkDirectory {
+pub(crate) struct ChunkDirectory {
     chunks: Vec<FinishedChunk>,
     /// The first sequence number of each chunk. Searching this compact copy touches few CPU cache lines.
     firsts: Vec<Seq>,
@@ -164,7 +164,7 @@ impl ChunkDirectory {
     /// # Panics
     ///
     /// Panics if the chunk does not start after the end of the last one.
-    pub fn push(&mut self, slot: FinishedChunk) {
+    pub(crate) fn push(&mut self, slot: FinishedChunk) {
         if let Some(last) = self.chunks.last() {
             assert!(
                 last.info.last_seq < slot.info.first_seq,
@@ -183,23 +183,23 @@ impl ChunkDirectory {
     }
 
     /// Returns the newest finished chunk.
-    pub fn last(&self) -> Option<&FinishedChunk> {
+    pub(crate) fn last(&self) -> Option<&FinishedChunk> {
         self.chunks.last()
     }
 
     /// Iterates over all chunks in ascending order.
-    pub fn iter(&self) -> impl Iterator<Item = &FinishedChunk> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &FinishedChunk> {
         self.chunks.iter()
     }
 
     /// Returns the first chunk that starts after sequence number `first`.
-    pub fn after(&self, first: Seq) -> Option<&FinishedChunk> {
+    pub(crate) fn after(&self, first: Seq) -> Option<&FinishedChunk> {
         self.chunks.get(self.chunks.partition_point(|slot| slot.info.first_seq <= first))
     }
 
     /// Replaces the chunks whose first sequence numbers are in `first..=last` with `replacement`, and returns
     /// the old entries.
-    pub fn replace(
+    pub(crate) fn replace(
         &mut self,
         first: Seq,
         last: Seq,
@@ -212,24 +212,24 @@ impl ChunkDirectory {
     }
 
     /// Returns the chunk that covers `seq`. The record itself may have been reclaimed.
-    pub fn find_by_seq(&self, seq: Seq) -> Option<&FinishedChunk> {
+    pub(crate) fn find_by_seq(&self, seq: Seq) -> Option<&FinishedChunk> {
         let after = self.firsts.partition_point(|first| *first <= seq);
         self.chunks[..after].last().filter(|slot| seq <= slot.info.last_seq)
     }
 
     /// Returns the chunks that end at or after `seq`, in ascending order.
-    pub fn from_seq(&self, seq: Seq) -> &[FinishedChunk] {
+    pub(crate) fn from_seq(&self, seq: Seq) -> &[FinishedChunk] {
         &self.chunks[self.chunks.partition_point(|slot| slot.info.last_seq < seq)..]
     }
 
     /// Returns the chunk that covers `seq`, for modification.
-    pub fn find_by_seq_mut(&mut self, seq: Seq) -> Option<&mut FinishedChunk> {
+    pub(crate) fn find_by_seq_mut(&mut self, seq: Seq) -> Option<&mut FinishedChunk> {
         let after = self.firsts.partition_point(|first| *first <= seq);
         self.chunks[..after].last_mut().filter(|slot| seq <= slot.info.last_seq)
     }
 
     /// Returns the last chunk that starts at or before `revision`.
-    pub fn find_by_revision(&self, revision: Revision) -> Option<&FinishedChunk> {
+    pub(crate) fn find_by_revision(&self, revision: Revision) -> Option<&FinishedChunk> {
         let after = self.chunks.partition_point(|slot| slot.info.first_main <= revision);
         self.chunks[..after].last()
     }

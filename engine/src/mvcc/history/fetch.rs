@@ -24,7 +24,7 @@ impl History {
     }
 
     /// Works like [`History::fetch`], and counts the bytes of the load for `purpose`.
-    pub fn fetch_for(&mut self, purpose: ReadPurpose, miss: &CacheMiss) -> LoadRequest {
+    pub(crate) fn fetch_for(&mut self, purpose: ReadPurpose, miss: &CacheMiss) -> LoadRequest {
         let request = match *miss {
             CacheMiss::Record(seq) => self.fetch_record(seq, None),
             CacheMiss::Listed(seq, range_keys) => self.fetch_record(seq, Some(range_keys)),

@@ -14,7 +14,7 @@ use crate::types::Seq;
 
 /// Queued and in-flight operations on segment files. This is a state machine that performs no I/O itself.
 #[derive(Debug, Default)]
-pub struct WriteQueue {
+pub(super) struct WriteQueue {
     queue: VecDeque<(u64, SegmentOp)>,
     in_flight: BTreeMap<u64, SegmentOp>,
     next_id: u64,
@@ -54,7 +54,7 @@ enum Barrier {
 
 /// The effect of a completed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlushProgress {
+pub(super) enum FlushProgress {
     /// The caller has nothing to do.
     None,
     /// The chunk that starts at this sequence number is completely written, though not necessarily synced.
@@ -65,19 +65,19 @@ pub enum FlushProgress {
 
 impl WriteQueue {
     /// Queues the creation of a segment file. Operations queued later wait until it has completed.
-    pub fn create(&mut self, segment: u64) {
+    pub(super) fn create(&mut self, segment: u64) {
         self.push(SegmentOp::Create { segment });
     }
 
     /// Queues a write. If `data` contains the end of a chunk, `chunk` must be that chunk's first sequence
     /// number.
-    pub fn write(&mut self, segment: u64, offset: u64, data: Bytes, chunk: Option<Seq>) {
+    pub(super) fn write(&mut self, segment: u64, offset: u64, data: Bytes, chunk: Option<Seq>) {
         self.push(SegmentOp::Write { segment, offset, data, chunk });
     }
 
     /// Queues the deletion of a segment file. No checkpoint may reference the file, and no read of it may be
     /// in flight.
-    pub fn remove(&mut self, segment: u64) {
+    pub(super) fn remove(&mut self, segment: u64) {
         self.push(SegmentOp::Remove { segment });
     }
 
@@ -86,7 +86,7 @@ impl WriteQueue {
     /// # Panics
     ///
     /// Panics if the previous barrier has not completed.
-    pub fn barrier(&mut self) {
+    pub(super) fn barrier(&mut self) {
         assert!(self.barrier.is_none(), "the previous barrier has not completed");
         self.barrier = Some(Barrier::Writing(self.next_id));
         self.advance_barrier();
@@ -98,7 +98,7 @@ impl WriteQueue {
     }
 
     /// Returns the next operation to perform, if one may start now.
-    pub fn poll(&mut self) -> Option<(Token, Op)> {
+    pub(super) fn poll(&mut self) -> Option<(Token, Op)> {
         if self.full || self.must_wait() {
             return None;
         }
@@ -135,39 +135,39 @@ impl WriteQueue {
     }
 
     /// Returns whether `id` belongs to an operation in flight from this queue.
-    pub fn owns(&self, id: u64) -> bool {
+    pub(super) fn owns(&self, id: u64) -> bool {
         self.in_flight.contains_key(&id)
     }
 
     /// Allocates an ID for an operation that is not queued here, so that all history operations have distinct
     /// IDs.
-    pub fn take_id(&mut self) -> u64 {
+    pub(super) fn take_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id - 1
     }
 
     /// Returns whether no operation is in flight, and the queue is empty or blocked by a full disk.
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && (self.queue.is_empty() || self.full)
     }
 
     /// Returns whether the queue is blocked because a write or a file creation found the disk full.
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.full
     }
 
     /// Unblocks the queue after a full disk, so that the failed operation is tried again.
-    pub fn retry(&mut self) {
+    pub(super) fn retry(&mut self) {
         self.full = false;
     }
 
     /// Returns the number of bytes in writes that have not started.
-    pub fn queued_bytes(&self) -> usize {
+    pub(super) fn queued_bytes(&self) -> usize {
         self.queue.iter().map(|(_, segment_op)| segment_op.bytes()).sum()
     }
 
     /// Returns the number of bytes in writes that are queued or in flight.
-    pub fn unwritten_bytes(&self) -> usize {
+    pub(super) fn unwritten_bytes(&self) -> usize {
         self.queued_bytes() + self.in_flight.values().map(SegmentOp::bytes).sum::<usize>()
     }
 
@@ -183,7 +183,7 @@ impl WriteQueue {
     /// # Panics
     ///
     /// Panics if `id` is not in flight.
-    pub fn on_completed(&mut self, id: u64, outcome: Outcome) -> Result<FlushProgress, DiskError> {
+    pub(super) fn on_completed(&mut self, id: u64, outcome: Outcome) -> Result<FlushProgress, DiskError> {
         let segment_op = self.in_flight.remove(&id).expect("a completed history operation was in flight");
         match outcome {
             Err(error)
@@ -215,7 +215,7 @@ impl WriteQueue {
     }
 
     /// Returns whether a barrier is in progress.
-    pub fn has_barrier(&self) -> bool {
+    pub(super) fn has_barrier(&self) -> bool {
         self.barrier.is_some()
     }
 

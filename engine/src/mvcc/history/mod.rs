@@ -69,9 +69,8 @@ use storage::disk::{
 
 use crate::types::{Revision, Seq};
 use buffer_pool::BufferPool;
-use chunk::ChunkError;
 use chunk_cache::ChunkCache;
-use cold::{ColdRecords, LoadRequest, StartedLoad};
+use cold::{ColdRecords, StartedLoad};
 use delta::HistoryDelta;
 use directory::FinishedChunk;
 use flush::{FlushProgress, WriteQueue};
@@ -80,8 +79,8 @@ use rewrite::{LoadedChunk, Rewrites};
 use segments::SegmentTable;
 
 pub use bookmarks::KnownVersions;
-pub use chunk::{ActiveChunk, RecordTable};
-pub use cold::READS_MAX;
+pub use chunk::{ActiveChunk, ChunkError, RecordRow, RecordTable};
+pub use cold::{LoadRequest, READS_MAX};
 pub use directory::ChunkInfo;
 pub use import::HistoryImporter;
 pub use jump::JumpTable;

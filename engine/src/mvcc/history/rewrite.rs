@@ -306,7 +306,7 @@ impl History {
     ///
     /// Panics if `first` or `last` is not the start of a finished chunk, or if one of the chunks has not been
     /// written yet.
-    pub fn replace(&mut self, first: Seq, last: Seq, packed: PackedChunk) -> Option<ChunkInfo> {
+    pub(crate) fn replace(&mut self, first: Seq, last: Seq, packed: PackedChunk) -> Option<ChunkInfo> {
         let first_info = self.chunk(first).copied().expect("a rewritten chunk is in the directory");
         let last_info = self.chunk(last).copied().expect("a rewritten chunk is in the directory");
         let slot = (packed.records() > 0).then(|| self.place_rewritten(first_info, last_info, packed));

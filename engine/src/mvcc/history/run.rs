@@ -20,13 +20,13 @@ use crate::mvcc::CacheMiss;
 use crate::types::Seq;
 
 /// Number of chunks that are read ahead after a cold one.
-pub const READ_AHEAD_CHUNKS: usize = 3;
+pub(crate) const READ_AHEAD_CHUNKS: usize = 3;
 
 /// An iterator over consecutive records of one chunk.
 ///
 /// A mapped record that fails verification yields [`CacheMiss::Run`]. Loading the chunk reports the damage.
 #[derive(Debug)]
-pub struct Run<'a> {
+pub(crate) struct Run<'a> {
     bytes: &'a [u8],
     table: &'a RecordTable,
     /// The positions in `table` of the remaining records.
@@ -40,7 +40,7 @@ pub struct Run<'a> {
 
 impl Run<'_> {
     /// Ends the iteration after the record `last`.
-    pub fn through(mut self, last: Seq) -> Self {
+    pub(crate) fn through(mut self, last: Seq) -> Self {
         self.positions.end = self.table.position(Seq(last.0 + 1));
         self
     }
@@ -68,7 +68,7 @@ impl Records {
     /// # Errors
     ///
     /// Returns [`CacheMiss::Run`] if the chunk is not in memory.
-    pub fn run(&self, from: Seq) -> Result<Option<Run<'_>>, CacheMiss> {
+    pub(crate) fn run(&self, from: Seq) -> Result<Option<Run<'_>>, CacheMiss> {
         let Some(slot) = self.finished.from_seq(from).first() else {
             let active = self.active.as_ref().filter(|active| active.table().last_seq() >= from);
             return Ok(

@@ -8,7 +8,7 @@ use crate::types::Seq;
 
 /// A part of a history file that has been written completely.
 #[derive(Clone, Copy, Debug)]
-pub enum ScrubExtent {
+pub(crate) enum ScrubExtent {
     /// A finished chunk.
     Finished(ChunkInfo),
     /// The start of the active chunk, which checkpoints have written.
@@ -24,7 +24,7 @@ pub enum ScrubExtent {
 
 impl ScrubExtent {
     /// Returns the read of the whole extent.
-    pub fn read(&self) -> Op {
+    pub(crate) fn read(&self) -> Op {
         let (segment, offset, len) = match *self {
             ScrubExtent::Finished(info) => (info.segment, info.offset, info.region as usize),
             ScrubExtent::Active { segment, offset, len } => (segment, offset, len),
@@ -35,7 +35,7 @@ impl ScrubExtent {
 
 impl History {
     /// Returns the first written chunk that starts after the record `after`. The active chunk comes last.
-    pub fn next_scrub_extent(&self, after: Seq) -> Option<ScrubExtent> {
+    pub(crate) fn next_scrub_extent(&self, after: Seq) -> Option<ScrubExtent> {
         let mut later = self.records.finished.from_seq(after).iter();
         if let Some(chunk) = later.find(|chunk| chunk.info.first_seq > after && chunk.written) {
             return Some(ScrubExtent::Finished(chunk.info));
@@ -46,7 +46,7 @@ impl History {
 
     /// Returns whether `extent` is still part of the history. Reclaim may have rewritten it and deleted its
     /// file since it was chosen.
-    pub fn contains_extent(&self, extent: &ScrubExtent) -> bool {
+    pub(crate) fn contains_extent(&self, extent: &ScrubExtent) -> bool {
         match *extent {
             ScrubExtent::Finished(info) => (self.records.finished.find_by_seq(info.first_seq))
                 .is_some_and(|chunk| (chunk.info.segment, chunk.info.offset) == (info.segment, info.offset)),
@@ -59,7 +59,7 @@ impl History {
     /// # Errors
     ///
     /// Returns [`HistoryError::Corrupt`] if the data is not as it was written.
-    pub fn verify_extent(&self, extent: &ScrubExtent, data: &[u8]) -> Result<(), HistoryError> {
+    pub(crate) fn verify_extent(&self, extent: &ScrubExtent, data: &[u8]) -> Result<(), HistoryError> {
         match *extent {
             ScrubExtent::Finished(info) => run::verify_chunk(&info, data).map(drop),
             ScrubExtent::Active { segment, offset, .. } => match &self.records.active {

@@ -17,7 +17,7 @@ const FREE_BYTES: usize = CAPACITY / 10;
 
 /// Builds a tree from sorted entries.
 #[derive(Default)]
-pub struct Builder {
+pub(crate) struct Builder {
     /// The entries of the leaf that is being filled, and the separator that precedes that leaf.
     leaf: OpenPage,
     separator: Separator,
@@ -42,7 +42,7 @@ impl Builder {
     ///
     /// Panics if `key` is not greater than the previous key, or if the key or the value is too long for an
     /// overflow chain.
-    pub fn push<W: WritePages>(&mut self, pages: &mut W, key: &[u8], value: &[u8], live: bool) {
+    pub(crate) fn push<W: WritePages>(&mut self, pages: &mut W, key: &[u8], value: &[u8], live: bool) {
         let is_ascending = self.entries == 0 || self.last.as_slice() < key;
         assert!(is_ascending, "bulk load key {} is not greater than the previous key", key.escape_ascii());
         let chained = value.len() > VALUE_INLINE_MAX;
@@ -64,7 +64,7 @@ impl Builder {
     }
 
     /// Writes the remaining pages and returns the root of the finished tree.
-    pub fn finish<W: WritePages>(mut self, pages: &mut W) -> Root {
+    pub(crate) fn finish<W: WritePages>(mut self, pages: &mut W) -> Root {
         if self.entries == 0 {
             return Root::EMPTY;
         }

@@ -17,7 +17,7 @@ use super::{Error, Root};
 
 /// Statistics of a tree that passed the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct TreeReport {
     /// Number of leaf pages.
     pub leaves: u64,
     /// Total bytes in use in the leaf pages.
@@ -32,7 +32,7 @@ pub struct Report {
     pub live: u64,
 }
 
-impl Report {
+impl TreeReport {
     /// Returns the total number of pages.
     pub fn pages(&self) -> u64 {
         self.leaves + self.inners + self.overflows
@@ -51,11 +51,11 @@ impl Report {
 ///
 /// Returns [`Error::Corrupt`] for the first invalid page. Returns [`Error::Miss`] if a page is not in memory;
 /// the check keeps no state, so it must then be run again from the start.
-pub fn check<R: ReadPages>(
+pub(super) fn check<R: ReadPages>(
     pages: &R,
     root: &Root,
     mut visit: impl FnMut(Option<PageNo>, PageNo),
-) -> Result<Report, Error> {
+) -> Result<TreeReport, Error> {
     let mut check = TreeCheck::new(*root)?;
     if root.height > 0 {
         visit(None, root.page);
@@ -68,7 +68,7 @@ pub fn check<R: ReadPages>(
 #[derive(Debug)]
 pub struct TreeCheck {
     root: Root,
-    report: Report,
+    report: TreeReport,
     reached: BTreeSet<PageNo>,
     pending: Vec<PendingNode>,
 }
@@ -99,7 +99,7 @@ impl TreeCheck {
         let node =
             |level| PendingNode { page: root.page, level, lower: Vec::new(), upper: None, live: root.live };
         let pending = root.height.checked_sub(1).map(node).into_iter().collect();
-        Ok(TreeCheck { root, report: Report::default(), reached: [root.page].into(), pending })
+        Ok(TreeCheck { root, report: TreeReport::default(), reached: [root.page].into(), pending })
     }
 
     /// Checks the next node, and calls `visit(node, page)` for each page that it refers to. Returns `false`
@@ -139,7 +139,7 @@ impl TreeCheck {
 /// The check of one node. Its results are discarded after a cache miss.
 struct NodeCheck<'a, R> {
     pages: &'a R,
-    report: Report,
+    report: TreeReport,
     /// The children and overflow pages of the node.
     referenced: Vec<PageNo>,
 }

@@ -10,7 +10,7 @@ use super::{Error, Root, overflow};
 
 /// The position at which a [`Cursor`] starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StartBound<'k> {
+pub(super) enum StartBound<'k> {
     /// Start at this key, or at the next one if it does not exist.
     At(&'k [u8]),
     /// Start after this key. This resumes a scan that last returned the key.
@@ -22,7 +22,7 @@ pub enum StartBound<'k> {
 /// [`Error::Miss`] leaves the position unchanged, so [`Cursor::next`] can be called again once the page is
 /// loaded. If loading needs mutable access to the pages that the cursor borrows, create a new cursor that starts
 /// [after](StartBound::After) the last returned key instead.
-pub struct Cursor<'a, R> {
+pub(super) struct Cursor<'a, R> {
     pages: &'a R,
     root: Root,
     /// The inner pages above `leaf`, each with the slot of the child that was followed. Empty before the
@@ -50,7 +50,7 @@ struct Leaf<'a> {
 
 /// An entry that a [`Cursor`] returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item<'c> {
+pub(super) struct Item<'c> {
     /// The leaf that holds the entry, for error reports.
     pub page: PageNo,
     /// The full key, which is borrowed from the cursor.
@@ -64,7 +64,7 @@ pub struct Item<'c> {
 impl<'a, R: ReadPages> Cursor<'a, R> {
     /// Creates a cursor over the entries from `from` up to, but not including, `end`. Without `end` it runs
     /// to the last entry.
-    pub fn new(pages: &'a R, root: &Root, from: StartBound<'_>, end: Option<&[u8]>) -> Cursor<'a, R> {
+    pub(super) fn new(pages: &'a R, root: &Root, from: StartBound<'_>, end: Option<&[u8]>) -> Cursor<'a, R> {
         let (key, after) = match from {
             StartBound::At(key) => (key, false),
             StartBound::After(key) => (key, true),
@@ -83,7 +83,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
     }
 
     /// Makes the cursor return only live entries. It then does not enter a subtree that has none.
-    pub fn skip_tombstones(&mut self) {
+    pub(super) fn skip_tombstones(&mut self) {
         self.is_live_only = true;
     }
 
@@ -93,7 +93,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
     ///
     /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
     #[allow(clippy::should_implement_trait)] // The item borrows from the cursor.
-    pub fn next(&mut self) -> Result<Option<Item<'_>>, Error> {
+    pub(super) fn next(&mut self) -> Result<Option<Item<'_>>, Error> {
         if self.leaf.is_none() && !self.start()? {
             return Ok(None);
         }
@@ -132,7 +132,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
     /// Passes over the next entries while `is_skipped` returns `true` for their values, without assembling their keys.
     ///
     /// It stops before the last entry of the current leaf, and before an entry that is invalid or has an overflow chain.
-    pub fn skip_in_leaf(&mut self, mut is_skipped: impl FnMut(&[u8]) -> bool) {
+    pub(super) fn skip_in_leaf(&mut self, mut is_skipped: impl FnMut(&[u8]) -> bool) {
         let Some(Leaf { node, next, end, .. }) = &mut self.leaf else { return };
         while *next + 1 < *end
             && let Ok(entry) = node.entry(*next)

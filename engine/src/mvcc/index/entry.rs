@@ -48,7 +48,7 @@ impl KeyEntry {
     /// # Panics
     ///
     /// Panics if [`KeyEntry::is_valid`] is false.
-    pub fn encode(&self) -> EncodedEntry {
+    pub(crate) fn encode(&self) -> EncodedEntry {
         assert!(self.is_valid(), "cannot encode an invalid key entry: {self:?}");
         let age = self.modified.0 - self.created.0;
         let mut out = EncodedEntry { bytes: [0; ENCODED_MAX], len: 0 };
@@ -84,7 +84,7 @@ impl KeyEntry {
     }
 
     /// Returns the fields that come first in the encoding.
-    pub fn start(&self) -> EntryStart {
+    pub(crate) fn start(&self) -> EntryStart {
         EntryStart {
             seq: self.seq,
             modified: self.modified,
@@ -96,7 +96,7 @@ impl KeyEntry {
 
 /// The first fields of an encoded [`KeyEntry`], which say when the key has existed.
 #[derive(Clone, Copy, Debug)]
-pub struct EntryStart {
+pub(crate) struct EntryStart {
     /// See [`KeyEntry::seq`].
     pub seq: Seq,
     /// See [`KeyEntry::modified`].
@@ -122,7 +122,7 @@ impl EntryStart {
 
 /// An encoded [`KeyEntry`], held without a heap allocation. It dereferences to its bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct EncodedEntry {
+pub(crate) struct EncodedEntry {
     bytes: [u8; ENCODED_MAX],
     len: u8,
 }

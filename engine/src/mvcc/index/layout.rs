@@ -96,13 +96,13 @@ pub(super) const CAPACITY: usize = PAGE_SIZE - PREFIX;
 pub(super) const CHUNK: usize = PAGE_SIZE - CHUNK_DATA;
 
 /// Maximum length of a key that is stored entirely in its page, in bytes.
-pub const KEY_INLINE_MAX: usize = 1024;
+pub(crate) const KEY_INLINE_MAX: usize = 1024;
 /// Number of bytes that the page holds of a key longer than [`KEY_INLINE_MAX`].
 pub(super) const STEM_LONG: usize = 256;
 /// Maximum length of a page's prefix, in bytes.
 pub(super) const PREFIX_MAX: usize = STEM_LONG - HEAD;
 /// Maximum length of a value that is stored in its leaf, in bytes.
-pub const VALUE_INLINE_MAX: usize = 256;
+pub(crate) const VALUE_INLINE_MAX: usize = 256;
 /// Maximum length of a key or value, in bytes. It exceeds the size of any request. Callers must enforce it.
 pub const CHAIN_MAX: usize = 64 << 20;
 /// Maximum number of levels. Even at the minimum fan-out of 3, this is more than the 32-bit page numbers can
@@ -208,6 +208,6 @@ pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 }
 
 /// Returns the format of an intact leaf or inner page, if this version cannot read it.
-pub fn unsupported_format(page: &Page) -> Option<u8> {
+pub(crate) fn unsupported_format(page: &Page) -> Option<u8> {
     (matches!(page[KIND], LEAF | INNER) && page[FORMAT] != FORMAT_VERSION).then_some(page[FORMAT])
 }

@@ -12,7 +12,7 @@ use super::{Error, Root, read};
 
 /// A range of tree keys in which rows may have been lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Gap {
+pub(crate) struct Gap {
     /// The inclusive lower bound.
     pub lower: Vec<u8>,
     /// The exclusive upper bound, or `None` if the gap extends to the end of the tree.
@@ -21,18 +21,18 @@ pub struct Gap {
 
 impl Gap {
     /// Returns the gap of all keys that start with `prefix`.
-    pub fn of_prefix(prefix: &[u8]) -> Gap {
+    pub(crate) fn of_prefix(prefix: &[u8]) -> Gap {
         let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
         Gap { lower: prefix.to_vec(), upper: last.map(|at| [&prefix[..at], &[prefix[at] + 1]].concat()) }
     }
 
     /// Returns whether `key` lies in the gap.
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         *self.lower <= *key && self.ends_after(key)
     }
 
     /// Returns whether the two ranges have a key in common.
-    pub fn overlaps(&self, other: &Gap) -> bool {
+    pub(crate) fn overlaps(&self, other: &Gap) -> bool {
         self.ends_after(&other.lower) && other.ends_after(&self.lower)
     }
 
@@ -43,7 +43,7 @@ impl Gap {
 
 /// The rows that have been read, and the places where others may be missing.
 #[derive(Debug, Default)]
-pub struct ReadableRows {
+pub(crate) struct ReadableRows {
     /// The values by tree key.
     pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The ranges that could not be read. They may overlap each other and `rows`.
@@ -53,11 +53,11 @@ pub struct ReadableRows {
 }
 
 /// A function that returns a verified page, or `None` if the page is damaged.
-pub type PageSource<'a> = &'a mut dyn FnMut(PageNo) -> Option<Box<Page>>;
+pub(crate) type PageSource<'a> = &'a mut dyn FnMut(PageNo) -> Option<Box<Page>>;
 
 impl ReadableRows {
     /// Adds the rows that can be reached from `root`.
-    pub fn add_tree(&mut self, source: PageSource<'_>, root: Root) {
+    pub(crate) fn add_tree(&mut self, source: PageSource<'_>, root: Root) {
         let mut pending: Vec<_> =
             root.height.checked_sub(1).map(|at| (root.page, at, Gap::default())).into_iter().collect();
         while let Some((no, level, range)) = pending.pop() {
@@ -77,7 +77,7 @@ impl ReadableRows {
     }
 
     /// Adds the rows of page `no` if it is an intact leaf.
-    pub fn add_leaf(&mut self, source: PageSource<'_>, no: PageNo) {
+    pub(crate) fn add_leaf(&mut self, source: PageSource<'_>, no: PageNo) {
         let Some(page) = source(no) else { return };
         if let Some(node) = Node::open(no, &page).ok().filter(Node::is_leaf) {
             self.add_rows(source, no, &node);

@@ -57,12 +57,12 @@ pub(crate) mod tests;
 use cursor::{Cursor, StartBound};
 use entry::EntryStart;
 use table::TreeKey;
-use write::PreviousEntry;
 
-pub use check::TreeCheck;
+pub use check::{TreeCheck, TreeReport};
 pub use entry::KeyEntry;
 pub use layout::CHAIN_MAX;
 pub use table::Table;
+pub use write::PreviousEntry;
 
 /// Identifies one version of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -250,7 +250,7 @@ impl<W: WritePages> Index<W> {
     /// # Errors
     ///
     /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-    pub fn remove_row(&mut self, table: Table, key: &[u8]) -> Result<PreviousEntry, Error> {
+    pub(crate) fn remove_row(&mut self, table: Table, key: &[u8]) -> Result<PreviousEntry, Error> {
         write::remove(&mut self.pages, &mut self.root, &table.key(key))
     }
 }
@@ -287,7 +287,7 @@ impl<W: WritePages> KeyPosition<'_, W> {
     ///
     /// Panics if `entry` is not [valid](KeyEntry::is_valid).
     #[inline]
-    pub fn put(mut self, entry: &KeyEntry) -> Result<PreviousEntry, Error> {
+    pub(crate) fn put(mut self, entry: &KeyEntry) -> Result<PreviousEntry, Error> {
         let mut live = entry.is_live();
         seeded!(CountTombstones, live = true);
         let Index { pages, root } = self.index;
@@ -400,7 +400,7 @@ impl<'a, R: ReadPages> IndexView<'a, R> {
     /// # Errors
     ///
     /// Returns [`Error::Miss`] if a page is not in memory, or [`Error::Corrupt`] for the first invalid page.
-    pub fn check(&self) -> Result<check::Report, Error> {
+    pub fn check(&self) -> Result<TreeReport, Error> {
         check::check(self.pages, &self.root, |_, _| {})
     }
 }
@@ -426,7 +426,7 @@ impl<R: ReadPages> EntryScan<'_, R> {
 
     /// Passes over some of the next keys, for all of whose newest versions `is_skipped` returns `true`. This takes a
     /// fraction of the time of [`EntryScan::next`].
-    pub fn skip_some(&mut self, mut is_skipped: impl FnMut(EntryStart) -> bool) {
+    pub(crate) fn skip_some(&mut self, mut is_skipped: impl FnMut(EntryStart) -> bool) {
         self.cursor
             .skip_in_leaf(|value| EntryStart::decode(value).is_some_and(|(start, _)| is_skipped(start)));
     }

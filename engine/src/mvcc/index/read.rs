@@ -15,7 +15,7 @@ use super::{Error, Root, overflow};
 
 /// The result of looking up a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lookup<'a> {
+pub(super) struct Lookup<'a> {
     /// The leaf that holds the entry, for error reports.
     pub page: PageNo,
     /// The value. It is borrowed from the leaf, or owned if it had to be assembled from overflow pages.
@@ -29,7 +29,11 @@ pub struct Lookup<'a> {
 /// # Errors
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-pub fn get<'a, R: ReadPages>(pages: &'a R, root: &Root, key: &[u8]) -> Result<Option<Lookup<'a>>, Error> {
+pub(super) fn get<'a, R: ReadPages>(
+    pages: &'a R,
+    root: &Root,
+    key: &[u8],
+) -> Result<Option<Lookup<'a>>, Error> {
     let Some((page_no, leaf)) = leaf_of(pages, root, key)? else { return Ok(None) };
     match leaf.search(pages, key)? {
         Ok(i) => Ok(Some(found(pages, page_no, leaf.entry(i)?.payload)?)),
@@ -78,7 +82,7 @@ fn find_leaf<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<Option<
 
 /// Starts loading the whole leaf in which `key` belongs into the CPU's cache. A missing or invalid page is
 /// left for the operation on the key to report.
-pub fn prefetch_leaf<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) {
+pub(super) fn prefetch_leaf<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) {
     if let Ok(Some(page_no)) = find_leaf(pages, root, key)
         && let Ok(page) = pages.page(page_no)
     {
@@ -92,7 +96,12 @@ pub fn prefetch_leaf<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) {
 /// # Errors
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-pub fn count<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: Option<&[u8]>) -> Result<u64, Error> {
+pub(super) fn count<R: ReadPages>(
+    pages: &R,
+    root: &Root,
+    from: &[u8],
+    to: Option<&[u8]>,
+) -> Result<u64, Error> {
     let below_to = match to {
         Some(to) if to <= from => return Ok(0),
         Some(to) => live_below(pages, root, to)?,
@@ -128,7 +137,12 @@ const TYPICAL_CHILDREN: u64 = 128;
 /// # Errors
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-pub fn estimate_leaves<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: &[u8]) -> Result<u64, Error> {
+pub(super) fn estimate_leaves<R: ReadPages>(
+    pages: &R,
+    root: &Root,
+    from: &[u8],
+    to: &[u8],
+) -> Result<u64, Error> {
     let to = to.max(from);
     leaves_between(pages, root, from, |node| node.route(pages, to))
 }
@@ -139,7 +153,7 @@ pub fn estimate_leaves<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: &[
 /// # Errors
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-pub fn estimate_first_leaves<R: ReadPages>(
+pub(super) fn estimate_first_leaves<R: ReadPages>(
     pages: &R,
     root: &Root,
     from: &[u8],

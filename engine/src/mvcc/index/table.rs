@@ -58,7 +58,7 @@ impl Table {
     /// # Panics
     ///
     /// Panics if the tree key would exceed [`CHAIN_MAX`] bytes.
-    pub fn key(self, key: &[u8]) -> TreeKey {
+    pub(crate) fn key(self, key: &[u8]) -> TreeKey {
         TreeKey::new(self, &[key])
     }
 
@@ -68,7 +68,7 @@ impl Table {
     /// # Panics
     ///
     /// Panics if the tree key would exceed [`CHAIN_MAX`] bytes.
-    pub fn key_of_parts(self, first: &[u8], second: &[u8]) -> TreeKey {
+    pub(crate) fn key_of_parts(self, first: &[u8], second: &[u8]) -> TreeKey {
         TreeKey::new(self, &[first, second])
     }
 }
@@ -76,7 +76,7 @@ impl Table {
 /// A key in the tree: a table's prefix byte followed by the key within that table. Short keys need no heap
 /// allocation.
 #[derive(Clone, Debug)]
-pub struct TreeKey(Repr);
+pub(crate) struct TreeKey(Repr);
 
 #[derive(Clone, Debug)]
 enum Repr {
@@ -86,7 +86,7 @@ enum Repr {
 
 impl TreeKey {
     /// Returns the exclusive upper bound of the tree keys of `table`.
-    pub fn end_of(table: Table) -> TreeKey {
+    pub(crate) fn end_of(table: Table) -> TreeKey {
         let mut bytes = [0; SHORT];
         bytes[0] = table.byte() + 1;
         TreeKey(Repr::Short { bytes, len: 1 })

@@ -58,7 +58,7 @@ enum Edit {
 /// # Panics
 ///
 /// May panic if the key or the value is longer than [`CHAIN_MAX`](super::layout::CHAIN_MAX).
-pub fn put<W: WritePages>(
+pub(super) fn put<W: WritePages>(
     pages: &mut W,
     root: &mut Root,
     key: &[u8],
@@ -283,7 +283,11 @@ fn add_child<W: WritePages>(
 /// # Errors
 ///
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
-pub fn remove<W: WritePages>(pages: &mut W, root: &mut Root, key: &[u8]) -> Result<PreviousEntry, Error> {
+pub(super) fn remove<W: WritePages>(
+    pages: &mut W,
+    root: &mut Root,
+    key: &[u8],
+) -> Result<PreviousEntry, Error> {
     let (mut path, found) = descend(pages, root, key)?;
     if !found {
         return Ok(PreviousEntry::Absent);

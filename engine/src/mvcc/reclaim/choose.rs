@@ -9,7 +9,7 @@ use crate::types::Seq;
 
 /// Specifies how much copying reclaim accepts in order to free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReclaimMode {
+pub(crate) enum ReclaimMode {
     /// Obsolete records may take half of the history. While keys are being overwritten, most of the records
     /// that a rewrite would copy become obsolete by themselves, so waiting saves disk writes (Rosenblum and
     /// Ousterhout, "The Design and Implementation of a Log-Structured File System", 1992).
@@ -24,7 +24,7 @@ pub enum ReclaimMode {
 impl ReclaimMode {
     /// Returns how many bytes of a history of `history_bytes` may stay obsolete. Above that, further chunks
     /// are rewritten.
-    pub fn obsolete_bytes_max(self, history_bytes: u64) -> u64 {
+    pub(crate) fn obsolete_bytes_max(self, history_bytes: u64) -> u64 {
         history_bytes / if self == ReclaimMode::Lazy { 2 } else { 8 }
     }
 

@@ -68,12 +68,12 @@ use mark::ObsoleteScan;
 use parts::PartWriter;
 use rewrite::Rewrite;
 
-pub use choose::ReclaimMode;
-pub use parts::PARTS_ROW;
-pub use rewrite::is_record_needed;
+pub(crate) use choose::ReclaimMode;
+pub(crate) use parts::PARTS_ROW;
+pub(crate) use rewrite::is_record_needed;
 
 /// The key under which [`Table::Misc`] stores the [`ReclaimCheckpoint`].
-pub const ROW: &[u8] = b"reclaim";
+pub(crate) const ROW: &[u8] = b"reclaim";
 
 /// Maximum number of out-of-date chunk rows. A checkpoint must write them first, and this many take about a
 /// millisecond.
@@ -81,7 +81,7 @@ const DIRTY_MAX: usize = 512;
 
 /// The work that one step of reclaim may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReclaimBudget {
+pub(crate) struct ReclaimBudget {
     /// Number of records to examine or rows to write. Each takes about a microsecond.
     pub steps: u32,
     /// Bytes of chunks to rewrite. A whole chunk is charged at once, so this can become negative.
@@ -94,7 +94,7 @@ pub struct ReclaimBudget {
 /// watermark, or 0 if there is no scan (8); the scan's next record (8); `marked` (8); `active_obsolete` (4);
 /// and the released segments (8 each).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReclaimCheckpoint {
+pub(crate) struct ReclaimCheckpoint {
     /// The watermark up to which all obsolete records have been counted.
     pub marked: Revision,
     /// The watermark and the next record of the scan in progress, if there is one.
@@ -107,7 +107,7 @@ pub struct ReclaimCheckpoint {
 
 impl ReclaimCheckpoint {
     /// Encodes the row value.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let (watermark, next) = self.scan.unwrap_or((Revision(0), Seq(0)));
         let mut row = vec![1];
         row.extend_from_slice(&watermark.0.to_le_bytes());
@@ -120,7 +120,7 @@ impl ReclaimCheckpoint {
 
     /// Decodes a row value from [`ReclaimCheckpoint::encode`]. Returns `None` if it is malformed or has an
     /// unknown format.
-    pub fn decode(row: &[u8]) -> Option<ReclaimCheckpoint> {
+    pub(crate) fn decode(row: &[u8]) -> Option<ReclaimCheckpoint> {
         let (head, released_segments) = row.split_first_chunk::<29>()?;
         let long = |at: usize| i64::from_le_bytes(head[at..at + 8].try_into().expect("eight bytes"));
         let (released_segments, rest) = released_segments.as_chunks::<8>();
@@ -179,7 +179,7 @@ impl Default for Reclaim {
 
 impl Reclaim {
     /// Sets the mode for the following selections of chunks. A new state machine is eager.
-    pub fn set_mode(&mut self, mode: ReclaimMode) {
+    pub(crate) fn set_mode(&mut self, mode: ReclaimMode) {
         let previous = std::mem::replace(&mut self.mode, mode);
         if (previous == ReclaimMode::LowSpace) != (mode == ReclaimMode::LowSpace) {
             self.selected.clear();
@@ -188,7 +188,7 @@ impl Reclaim {
     }
 
     /// Returns the mode that [`Reclaim::set_mode`] has set.
-    pub fn mode(&self) -> ReclaimMode {
+    pub(crate) fn mode(&self) -> ReclaimMode {
         self.mode
     }
 
@@ -199,7 +199,7 @@ impl Reclaim {
     }
 
     /// Creates the state machine from the state that a checkpoint stored.
-    pub fn new(saved: ReclaimCheckpoint) -> Reclaim {
+    pub(crate) fn new(saved: ReclaimCheckpoint) -> Reclaim {
         Reclaim {
             marked: saved.marked,
             mode: ReclaimMode::Eager,
@@ -267,7 +267,7 @@ impl Reclaim {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if data must be loaded first. The next call resumes where this one stopped.
-    pub fn advance<W: WritePages>(
+    pub(crate) fn advance<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
         history: &mut History,

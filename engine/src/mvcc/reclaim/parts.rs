@@ -16,7 +16,7 @@ use crate::types::{Revision, Seq};
 
 /// The key under which [`Table::Misc`] stores the last record that the hash parts cover, as a little-endian
 /// number of 8 bytes. An index without this row has no parts.
-pub const PARTS_ROW: &[u8] = b"hash-parts";
+pub(crate) const PARTS_ROW: &[u8] = b"hash-parts";
 
 /// The bytes whose checksum takes as long as one step of reclaim.
 const BYTES_PER_STEP: usize = 4 << 10;

@@ -136,7 +136,7 @@ impl Rewrite {
 /// # Errors
 ///
 /// Returns a [`CacheMiss`] if an index page or a newer record of the key must be loaded first.
-pub fn is_record_needed<W: WritePages>(
+pub(crate) fn is_record_needed<W: WritePages>(
     index: &Index<W>,
     history: &History,
     record: &Record<'_>,

@@ -22,7 +22,7 @@ use crate::types::{Member, MemberId, Revision};
 use crate::wire;
 
 /// The names of all buckets of etcd 3.6 except `key` and `lease`, in sorted order.
-pub const BUCKETS: [&str; 8] =
+pub(super) const BUCKETS: [&str; 8] =
     ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed", "meta"];
 
 /// The row of the bucket `meta` that records the [`SourceCluster`]. etcd has no such row, and ignores it.
@@ -93,7 +93,7 @@ pub struct SnapshotMetadata {
 pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the rows of every bucket except `key` and `lease`, by bucket name.
-pub fn rows(metadata: &SnapshotMetadata) -> BTreeMap<&'static str, BucketRows> {
+pub(super) fn rows(metadata: &SnapshotMetadata) -> BTreeMap<&'static str, BucketRows> {
     let mut rows: BTreeMap<_, BucketRows> = BUCKETS.map(|bucket| (bucket, BucketRows::new())).into();
     rows.insert("alarm", metadata.alarms.iter().map(|&alarm| (alarm_key(alarm), Vec::new())).collect());
     put_auth(&metadata.auth, &mut rows);

@@ -20,7 +20,7 @@ use crate::mvcc::view::View;
 pub type Leases = BTreeMap<[u8; 8], Lease>;
 
 /// Returns an estimate of the heap memory that `leases` holds, in bytes. The nodes of the map are half full.
-pub fn held_bytes(leases: &Leases) -> usize {
+pub(super) fn held_bytes(leases: &Leases) -> usize {
     2 * leases.len() * size_of::<([u8; 8], Lease)>()
 }
 

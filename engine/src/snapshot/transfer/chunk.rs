@@ -29,7 +29,7 @@ use crate::mvcc::store::StoreState;
 use crate::types::{Revision, Seq};
 
 /// The size in bytes of the length and checksum that precede the body of a chunk.
-pub const PREFIX_LEN: usize = 8;
+pub(crate) const PREFIX_LEN: usize = 8;
 
 /// The first chunk of a Raft snapshot, which contains everything except the history records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,8 @@ pub struct SnapshotHeader {
 }
 
 /// The metadata tables that are sent in the header. The receiver rebuilds the other tables itself.
-pub const METADATA_TABLES: [Table; 5] = [Table::Alarm, Table::Auth, Table::Bump, Table::Lease, Table::Member];
+pub(crate) const METADATA_TABLES: [Table; 5] =
+    [Table::Alarm, Table::Auth, Table::Bump, Table::Lease, Table::Member];
 
 /// One unit of a Raft snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -204,7 +205,7 @@ impl SnapshotChunk {
 }
 
 /// Iterates over the records of a [`SnapshotChunk::Records`]. At a corrupt record, it yields `None` and ends.
-pub fn records(mut bytes: &[u8]) -> impl Iterator<Item = Option<Record<'_>>> {
+pub(crate) fn records(mut bytes: &[u8]) -> impl Iterator<Item = Option<Record<'_>>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;

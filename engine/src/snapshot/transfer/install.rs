@@ -68,7 +68,7 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
 /// # Errors
 ///
 /// Returns [`BuildError::Disk`] if the file cannot be removed.
-pub fn discard(disk: &mut dyn Disk) -> Result<(), BuildError> {
+pub(crate) fn discard(disk: &mut dyn Disk) -> Result<(), BuildError> {
     disk.run(deletion::remove(FileName::Incoming, Evidence::UnfinishedCopy))?;
     Ok(())
 }

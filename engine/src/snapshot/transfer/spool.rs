@@ -24,7 +24,7 @@ pub(super) const HINT_BUFFER_BYTES: usize = 256 << 10;
 /// It does no I/O itself. The caller performs the operation returned by [`Spool::pending_op`] and then calls
 /// [`Spool::on_done`], one operation at a time.
 #[derive(Debug)]
-pub struct Spool {
+pub(crate) struct Spool {
     /// The Raft snapshot message, which is passed to Raft once all data is durable.
     pub meta: raft::Message,
     /// The sender's identifier of this transfer.
@@ -59,7 +59,7 @@ enum SpoolAction {
 
 /// The progress of an incoming snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub(crate) enum Stage {
     /// Chunks are still missing or not yet durable.
     Receiving,
     /// All chunks have been written and are durable.
@@ -71,7 +71,7 @@ pub enum Stage {
 impl Spool {
     /// Starts receiving a snapshot. The files of any earlier spool must be deleted before the first operation
     /// runs.
-    pub fn new(meta: raft::Message, transfer_id: u64, history: HistoryImporter) -> Spool {
+    pub(crate) fn new(meta: raft::Message, transfer_id: u64, history: HistoryImporter) -> Spool {
         Spool {
             meta,
             transfer_id,
@@ -88,17 +88,17 @@ impl Spool {
     }
 
     /// Returns the progress of the snapshot.
-    pub fn stage(&self) -> Stage {
+    pub(crate) fn stage(&self) -> Stage {
         self.stage
     }
 
     /// Returns the position of the next expected chunk.
-    pub fn next(&self) -> Seq {
+    pub(crate) fn next(&self) -> Seq {
         self.next
     }
 
     /// Returns the files that the spool has created or is about to create, starting with the spool file.
-    pub fn files(&self) -> impl Iterator<Item = FileName> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = FileName> {
         [FILE].into_iter().chain(self.history.files())
     }
 
@@ -106,7 +106,7 @@ impl Spool {
     ///
     /// Returns the position to acknowledge to the sender, if that does not have to wait for a write. The
     /// spool does not acknowledge the last chunk; the caller decides when to report completion.
-    pub fn receive(&mut self, chunk: &SnapshotChunk) -> Option<Seq> {
+    pub(crate) fn receive(&mut self, chunk: &SnapshotChunk) -> Option<Seq> {
         if self.is_complete() {
             // A response keeps the sender from timing out during the final sync.
             return Some(self.acknowledged);
@@ -144,20 +144,20 @@ impl Spool {
 
     /// Returns the position to acknowledge again while chunks are missing. Returns `None` if writes are
     /// pending, because an acknowledgement is sent when they complete.
-    pub fn repeat_acknowledgement(&self) -> Option<Seq> {
+    pub(crate) fn repeat_acknowledgement(&self) -> Option<Seq> {
         self.actions.is_empty().then_some(self.next)
     }
 
     /// Queues the commit chunk. Call it once the WAL is durable up to the snapshot marker. It does nothing
     /// unless the stage is [`Stage::Received`] and no operation is pending.
-    pub fn commit(&mut self) {
+    pub(crate) fn commit(&mut self) {
         if self.stage == Stage::Received && self.actions.is_empty() {
             self.write_durably(&SnapshotChunk::Commit, Stage::Committed);
         }
     }
 
     /// Returns the disk operation to perform. It stays the same until [`Spool::on_done`] is called.
-    pub fn pending_op(&self) -> Option<&Op> {
+    pub(crate) fn pending_op(&self) -> Option<&Op> {
         match self.actions.front()? {
             SpoolAction::Disk(op) => Some(op),
             action => unreachable!("{action:?} should have been processed already"),
@@ -169,7 +169,7 @@ impl Spool {
     /// # Panics
     ///
     /// Panics if no operation is pending.
-    pub fn on_done(&mut self) -> Option<Seq> {
+    pub(crate) fn on_done(&mut self) -> Option<Seq> {
         self.actions.pop_front().expect("no disk operation was pending");
         self.advance()
     }
@@ -200,7 +200,7 @@ impl Spool {
     }
 
     /// Returns whether every chunk has arrived. They may not be durable yet.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.header.as_ref().is_some_and(|header| self.next > header.last_seq)
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::bulk::Builder;
-use super::check::{Report, check};
+use super::check::{TreeReport, check};
 use super::cursor::{Cursor, StartBound};
 use super::read::{count, get};
 use super::write::{PreviousEntry, put, remove};
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    fn verify(&mut self) -> Report {
+    fn verify(&mut self) -> TreeReport {
         let (root, model) = (self.root, &self.model);
         assert_eq!(scan(&mut self.pages, &root, StartBound::At(b""), None), *model);
         assert_eq!(root.entries, model.len() as u64);
