@@ -69,16 +69,42 @@
 //! # Ok::<(), Box<dyn Error>>(())
 //! ```
 //!
-//! # Other modules
+//! # The interface
 //!
+//! The public modules are the boundary of this crate, and each public item has one path. All other modules are private,
+//! so their files can be rearranged without a change to another crate. To offer one more item, re-export it from the
+//! nearest public module, and leave its own module private.
+//!
+//! The interface has four parts. The simulator and the benchmarks stand in for the users of all of them.
+//!
+//! **Every user** shares the vocabulary:
+//!
+//! - [`types`] defines revisions, sequence numbers and other identifiers.
+//! - [`request`], [`request_type`], [`response`] and [`error`] are etcd's requests and their results, without protobuf.
 //! - [`lease`], [`auth`] and [`membership`] hold the replicated state other than keys. It is stored in the
 //!   *metadata tables* of the index.
-//! - [`snapshot`] exports and imports the whole store, both as an etcd snapshot file and as a Raft snapshot.
-//! - [`offline`] verifies and exports the data directory of a stopped member.
-//! - [`types`] defines revisions, sequence numbers and other identifiers. [`key_range`], [`caller`] and
-//!   [`progress`] define further types that several modules share.
-//! - [`checkpoint_meta`], [`crc`] and [`wire`] are encodings and checksums that the store, the replica and the
-//!   offline tools share.
+//!
+//! **The server** runs a member:
+//!
+//! - [`replica::open`] starts a [`replica::Replica`], whose [work](replica::Work) the server performs.
+//! - [`replica::message`] and [`replica::handshake`] are what members say to each other. The `peer` crate encodes them,
+//!   with the help of [`crc`].
+//! - [`replica::force_new_cluster`] and [`quarantine`] change a data directory before the member starts.
+//!
+//! **The service layer** answers clients:
+//!
+//! - [`validate`] checks a request, and the [`replica`] takes writes and confirms linearizable reads.
+//! - [`replica::view`] gives any thread a published version of the store. [`mvcc::range`], [`mvcc::hash`] and the
+//!   read-only transactions of [`apply`] read it, and [`watch`] follows its changes.
+//! - [`snapshot::bbolt`] writes it as an etcd snapshot file.
+//!
+//! **The tools** in the `recovery` and `backup` crates, and the migration from and to etcd, work on stored data without a
+//! running replica. They therefore also see its formats:
+//!
+//! - [`command`], [`checkpoint_meta`], [`mvcc::history`], [`mvcc::index`] and [`wire`] decode what is stored.
+//! - [`apply`] applies entries to a [`mvcc::Store`], and [`snapshot`] builds a new one.
+//! - [`salvage`] reads what is left of a damaged store.
+//! - [`progress`] reports how far such work has come.
 
 #![forbid(unsafe_code)]
 // A type in a public signature belongs to the interface, so it needs a public path.

@@ -1,4 +1,24 @@
 //! What Kontiki's tools do with the data of a member that is not running.
+//!
+//! This crate checks a data directory, exports it, and creates a new one from a snapshot file. These steps decide which
+//! data survives a disaster, so they lie below the command line, where the simulator can run them too. Like the [`engine`],
+//! they read no clock and open no path: the caller passes in the time, and a [`Disk`](storage::disk::Disk) or a function
+//! that reads a file. Unlike the engine's state machines, they block until they are done.
+//!
+//! Three related things are elsewhere:
+//!
+//! - What a member does to repair itself when it starts is in the engine, which cannot use this crate. That includes
+//!   [`engine::salvage`] and [`engine::replica::force_new_cluster`].
+//! - Paths, locks, flags, questions to the operator and output are in the `cli` and `server` crates.
+//! - `kontiki undo` works on a running cluster, and is in `cli`.
+//!
+//! # Modules
+//!
+//! - [`offline`] verifies and exports the data directory of a stopped member, and reads it for a rollback to etcd.
+//! - [`snapshot_file`] reads etcd's snapshot file, and restores a data directory from it.
+//!
+//! Two private modules serve [`offline`]. `store` applies entries to a store and reads it without a replica. `replay`
+//! uses that to apply the WAL of a damaged member, so that each entry has the result that it first had.
 
 #![forbid(unsafe_code)]
 

@@ -12,10 +12,10 @@
 //! ([`ApplyTask::limit_response`]), and the limit may differ between members. It decides only whether the
 //! response is built, and never changes what the command does to the store.
 //!
-//! Checks run in the order of etcd's `apply` package: alarms, then permissions ([`authorize`]), then the
-//! errors of the operation itself. [`txn`] evaluates and checks transactions, and [`op`] executes single
-//! operations. Three submodules serve requests outside the log: [`read_txn`] executes read-only transactions,
-//! and [`quota`] and [`work`] estimate the size and the work of a write before it is proposed.
+//! Checks run in the order of etcd's `apply` package: alarms, then permissions (`authorize`), then the
+//! errors of the operation itself. `txn` evaluates and checks transactions, and `op` executes single
+//! operations. Three submodules serve requests outside the log: `read_txn` executes read-only transactions,
+//! and `quota` and `work` estimate the size and the work of a write before it is proposed.
 
 pub(crate) mod authorize;
 mod decoded;

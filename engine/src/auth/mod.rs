@@ -1,10 +1,10 @@
 //! Users, roles and permissions: the replicated part of etcd's `server/auth`.
 //!
 //! The whole state is held in memory in an [`Auth`] and persisted in a metadata table of the index
-//! ([`record`]). Each [`AuthRequest`] goes through the Raft log and is applied identically on every member.
+//! (`record`). Each [`AuthRequest`] goes through the Raft log and is applied identically on every member.
 //! Writes are also authorized at apply time, because a permission may be revoked while a write is in flight.
 //! Reads are authorized by the member that serves them. Password hashing and verification happen outside this
-//! crate, and each member keeps its own table of [`tokens`].
+//! crate, and each member keeps its own table of `tokens`.
 //!
 //! The names of users and roles are byte strings, because etcd 3.6 does not require them to be UTF-8. A user
 //! needs a UTF-8 name only in order to authenticate.

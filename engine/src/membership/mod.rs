@@ -1,12 +1,12 @@
 //! Cluster membership as replicated state.
 //!
 //! The `raft` crate tracks only member IDs and voting rights (`raft/src/confchange.rs`). This module adds
-//! names and URLs. They are changed by the same configuration change entries ([`change`]), held in
-//! [`ClusterMembers`], and stored as rows of the index ([`record`]). [`id`] computes member and cluster IDs.
-//! The cluster's own [`attributes`], which include its [`version`], are changed and stored in the same way.
+//! names and URLs. They are changed by the same configuration change entries (`change`), held in
+//! [`ClusterMembers`], and stored as rows of the index (`record`). [`id`] computes member and cluster IDs.
+//! The cluster's own `attributes`, which include its `version`, are changed and stored in the same way.
 //!
 //! As in etcd, a change is validated twice. Before proposing it, the leader checks that it is safe given the
-//! members that it can reach ([`guards`]). When it is applied, every member runs the same deterministic check
+//! members that it can reach (`guards`). When it is applied, every member runs the same deterministic check
 //! ([`ClusterMembers::check`]).
 
 pub(crate) mod attributes;

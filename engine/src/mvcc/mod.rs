@@ -12,14 +12,14 @@
 //! - The [`history`] is an append-only log with one record for every version of every key.
 //! - The [`index`] is a copy-on-write B+tree that maps each key to its newest record. It also holds the
 //!   metadata tables, such as leases, users and members.
-//! - [`reclaim`] frees the space of the records that a compaction has made obsolete.
-//! - [`results`] defines what a read returns.
+//! - `reclaim` frees the space of the records that a compaction has made obsolete.
+//! - `results` defines what a read returns.
 //!
 //! # Writing and reading
 //!
-//! The [`store`] applies changes and publishes them as immutable versions. Readers use a [`view`] of one
-//! version, and [`published`] passes a version to other threads. [`range`] and [`range_stream`] execute range
-//! requests on top of [`scan`]. [`hash`] implements HashKV. For that and for snapshots, it reconstructs the
+//! The `store` applies changes and publishes them as immutable versions. Readers use a `view` of one
+//! version, and `published` passes a version to other threads. [`range`] and `range_stream` execute range
+//! requests on top of `scan`. [`hash`] implements HashKV. For that and for snapshots, it reconstructs the
 //! contents of etcd's `key` bucket.
 //!
 //! No operation here waits for the disk. One that needs data that is not in memory returns a [`CacheMiss`].

@@ -41,7 +41,7 @@ pub struct KeyScan {
 }
 
 impl KeyScan {
-    /// Creates a scan of `keys` as of `at`. [`KeyScan::advance`] reports for each version whether it passes
+    /// Creates a scan of `keys` as of `at`. `KeyScan::advance` reports for each version whether it passes
     /// `filter`.
     pub fn new(keys: KeyRange<'_>, at: ReadPoint, filter: Filter) -> KeyScan {
         KeyScan { keys: OwnedKeys::new(keys), at, filter, after: None }
@@ -114,7 +114,7 @@ impl KeyScan {
     /// Adds the next existing keys to `count`, whether they pass the filter or not. Returns `true` if the range has ended,
     /// and `false` if the budget ran out.
     ///
-    /// Unlike [`KeyScan::advance`], this reads the history only for keys that were created at the scan's revision or later.
+    /// Unlike `KeyScan::advance`, this reads the history only for keys that were created at the scan's revision or later.
     ///
     /// # Errors
     ///

@@ -267,7 +267,7 @@ impl<W: WritePages> Store<W> {
         }
     }
 
-    /// Sets the compaction revision, which makes older revisions unreadable. [`Store::reclaim`] frees their
+    /// Sets the compaction revision, which makes older revisions unreadable. `Store::reclaim` frees their
     /// space later.
     ///
     /// # Panics

@@ -102,7 +102,7 @@ pub struct Config {
     /// A checkpoint is due when the modified index pages take this many bytes. Writes are delayed if that happens
     /// before the previous checkpoint has finished.
     pub checkpoint_dirty_bytes: u64,
-    /// The most memory for the [kept rows](crate::mvcc::hash::kept_rows), in bytes. If they need more, the hash of every
+    /// The most memory for the kept rows, in bytes. If they need more, the hash of every
     /// compaction scans the whole index.
     pub kept_rows_bytes_max: u64,
     /// The member counts as idle when it has applied nothing for this long. An idle member frees cached

@@ -145,7 +145,7 @@ pub enum Notice {
     SheddingEnded,
     /// This imported member has voted or followed a leader, so it can no longer be given back to etcd.
     RollbackClosed,
-    /// Several attempts to create or remove a [marker](crate::replica::markers) have failed. They continue
+    /// Several attempts to create or remove a marker have failed. They continue
     /// without further notices.
     MarkerFailed {
         /// The error of the last attempt, which names the file.

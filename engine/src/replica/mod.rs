@@ -55,10 +55,10 @@
 //! | `condition` | the terms in which members describe their health |
 //! | `cache_miss` | loading of data that is not in memory, and the calls that wait for it |
 //! | `snapshot` | sending, receiving and requesting of Raft snapshots |
-//! | [`markers`] | small files that record the founding, and the progress of an import or a repair |
+//! | `markers` | small files that record the founding, and the progress of an import or a repair |
 //! | [`view`] | read access for frontend threads |
 //! | [`open`], [`force_new_cluster`] | startup and disaster recovery |
-//! | [`passive`] | following a log that etcd owns, before a switch |
+//! | `passive` | following a log that etcd owns, before a switch |
 //!
 //! # Errors
 //!

@@ -57,9 +57,9 @@ pub struct Version {
     pub seq: Seq,
     /// The key's previous record, or sequence number 0 if it has none.
     pub prev: Seq,
-    /// The revision of its transaction.
+    /// The revision of the record's transaction.
     pub main: Revision,
-    /// Its position within that transaction.
+    /// The record's position within its transaction.
     pub sub: u32,
     /// The lease to which the key is attached, or [`LeaseId::NONE`].
     pub lease: LeaseId,

@@ -5,7 +5,7 @@
 //! and rebuilds lost records from the WAL. It describes the rest in a [`LossReport`], and never modifies the
 //! damaged files.
 //!
-//! An [export](crate::offline::export) salvages whatever it can. The only voter of a cluster
+//! An export, which is in the `recovery` crate, salvages whatever it can. The only voter of a cluster
 //! [repairs](crate::replica::open::open_or_repair) itself in this way only if nothing is lost.
 //! `docs/internals/salvage.md` describes the design.
 

@@ -2,12 +2,12 @@
 //!
 //! There are two kinds of snapshot, with different formats:
 //!
-//! - [`bbolt`] writes and reads etcd's snapshot file. It serves `etcdctl snapshot save` and
-//!   `kontiki utl snapshot restore`, and is the way to move data between etcd and Kontiki.
-//! - [`transfer`] implements Raft snapshots, which a leader sends to a follower that is too far behind to
+//! - [`bbolt`] writes etcd's snapshot file. It serves `etcdctl snapshot save`, and is the way to move data between
+//!   etcd and Kontiki. The `recovery` crate reads and restores such files.
+//! - `transfer` implements Raft snapshots, which a leader sends to a follower that is too far behind to
 //!   catch up from the log. They use Kontiki's own record format.
 //!
-//! Both kinds of import, and a salvage, create the new store with [`build`].
+//! Both kinds of import, and a salvage, create the new store with a [`StoreBuilder`].
 
 pub mod bbolt;
 pub(crate) mod build;

@@ -2,7 +2,7 @@
 //!
 //! The checks, their order and their errors follow etcd's `server/etcdserver/api/v3rpc/key.go`, so that a
 //! request with several faults gets the same error. All limits and rules apply to both branches of a
-//! transaction, regardless of which one will run. [`overlap`] detects duplicate writes in a transaction.
+//! transaction, regardless of which one will run. `overlap` detects duplicate writes in a transaction.
 
 pub(crate) mod overlap;
 

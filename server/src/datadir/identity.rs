@@ -5,7 +5,7 @@
 //!  ├────────┼────────┼────────┼────────────────┼────────────────┼──────────┬────────┐
 //!  │ magic  │ format │ zero   │ cluster id     │ member id      │ members  │ CRC    │
 //!  └────────┴────────┴────────┴────────────────┴────────────────┴──────────┴────────┘
-//! each initial member: ID (8 bytes), length (4 bytes), row (see `engine::membership::record`)
+//! each initial member: ID (8 bytes), length (4 bytes), row (see `engine/src/membership/record.rs`)
 //! ```
 //!
 //! The format is 2. Integers are little-endian, and the CRC-32 covers every byte before it. Every format keeps the

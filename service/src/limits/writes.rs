@@ -1,7 +1,7 @@
 //! Shares the member's budget for proposals between clients.
 //!
 //! The Raft log is first-in, first-out, so every write and every linearizable read waits for all writes before it.
-//! The member therefore limits the number, the bytes and the [estimated work](engine::apply::work) of the writes
+//! The member therefore limits the number, the bytes and the [estimated work](engine::apply::estimate) of the writes
 //! that it has in flight. One write may exceed each limit. Further writes wait in the call table, where they are
 //! charged to their clients, and the client that has caused the least work gets the room that becomes free.
 //!

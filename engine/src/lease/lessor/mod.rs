@@ -118,7 +118,7 @@ pub struct LessorStats {
     pub renewed: u64,
     /// The number of leases that this member revoked because they expired.
     pub expired: u64,
-    /// The TTLs in seconds granted since the last [`Lessor::take_ttls`], limited to the newest [`TTLS_MAX`].
+    /// The TTLs in seconds granted since the last [`Lessor::take_ttls`], limited to the newest `TTLS_MAX`.
     pub ttls: VecDeque<i64>,
 }
 
@@ -357,7 +357,7 @@ impl Lessor {
 
     /// Continues the check within `budget`, and returns the next expired lease whose revocation should be proposed.
     ///
-    /// Returns `None` while [`REVOKES_MAX`] revocations are in flight. The caller must report the outcome of
+    /// Returns `None` while `REVOKES_MAX` revocations are in flight. The caller must report the outcome of
     /// each one with [`Lessor::on_revoke_completed`].
     pub fn poll_expired(&mut self, budget: &mut Budget) -> Option<LeaseId> {
         while budget.0 > 0 {

@@ -1,13 +1,13 @@
 //! HashKV: the CRC-32C of the key-value rows up to a revision.
 //!
 //! The result is bit for bit the one that etcd computes (`server/storage/mvcc/hash.go`), so members and
-//! restored copies can be compared with each other. [`rows`] determines which rows are
-//! hashed, and [`parts`] stores their checksums, so that most values are not read.
+//! restored copies can be compared with each other. `rows` determines which rows are
+//! hashed, and `parts` stores their checksums, so that most values are not read.
 //!
 //! As in etcd, each compaction also produces a hash of the rows that it examined. A request for the revision
 //! of one of the most recent compactions returns that stored hash. The stored hashes are not persistent, in
 //! etcd or here. They are computed from the changes since the previous compaction; see
-//! [`kept_rows`].
+//! `kept_rows`.
 
 mod kept_rows;
 mod live_set;

@@ -81,7 +81,7 @@ pub(crate) struct LoadedData {
 }
 
 impl History {
-    /// Starts recording changes for [`History::take_deltas`].
+    /// Starts recording changes for `History::take_deltas`.
     ///
     /// A frontend thread must start from a [`Records::copy`] that was made immediately after a call to
     /// `take_deltas`.
@@ -103,7 +103,7 @@ impl History {
     }
 
     /// Returns whether a chunk was finished, evicted, mapped, unmapped or replaced since the last
-    /// [`History::take_deltas`].
+    /// `History::take_deltas`.
     pub fn has_deltas(&self) -> bool {
         self.delta_tracker.as_ref().is_some_and(|tracker| !tracker.deltas.is_empty())
     }

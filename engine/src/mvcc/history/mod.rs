@@ -23,16 +23,16 @@
 //!
 //! # Modules
 //!
-//! - [`record`] and [`chunk`] define the on-disk format, and [`jump`] computes the pointers that shorten long
+//! - [`record`] and `chunk` define the on-disk format, and `jump` computes the pointers that shorten long
 //!   chains.
-//! - [`directory`] lists the finished chunks, [`flush`] writes them, and `segments` decides when a file can
+//! - `directory` lists the finished chunks, `flush` writes them, and `segments` decides when a file can
 //!   be deleted.
-//! - [`Records`] looks up single records, `batch` looks up many, and [`run`] reads them sequentially.
-//! - [`chunk_cache`], [`cold`] and `buffer_pool` manage the memory for chunks and records.
-//! - `fetch` decides what a cache miss loads, [`purpose`] says why, and [`prefetch`] overlaps the loads of a reader.
-//! - [`delta`] keeps the copies on frontend threads up to date.
-//! - [`import`] builds a new history from a snapshot.
-//! - `rewrite` provides the operations that [reclaim](crate::mvcc::reclaim) needs.
+//! - [`Records`] looks up single records, `batch` looks up many, and `run` reads them sequentially.
+//! - `chunk_cache`, `cold` and `buffer_pool` manage the memory for chunks and records.
+//! - `fetch` decides what a cache miss loads, `purpose` says why, and `prefetch` overlaps the loads of a reader.
+//! - `delta` keeps the copies on frontend threads up to date.
+//! - `import` builds a new history from a snapshot.
+//! - `rewrite` provides the operations that reclaim needs.
 //!
 //! `docs/internals/formats/history.md` describes the design.
 

@@ -65,7 +65,7 @@ impl KeyEntry {
         out
     }
 
-    /// Decodes the result of [`KeyEntry::encode`]. Returns `None` for any bytes that `encode` would not
+    /// Decodes the result of `KeyEntry::encode`. Returns `None` for any bytes that `encode` would not
     /// produce.
     pub fn decode(bytes: &[u8]) -> Option<KeyEntry> {
         let (EntryStart { seq, modified, created, tombstone }, mut rest) = EntryStart::decode(bytes)?;

@@ -17,12 +17,12 @@
 //!
 //! # Modules
 //!
-//! - [`layout`] defines the page format. `node` accesses one page, `items` moves entries between pages, and
+//! - `layout` defines the page format. `node` accesses one page, `items` moves entries between pages, and
 //!   `overflow` stores long keys and values.
-//! - [`read`], [`cursor`], [`write`](mod@write), `merge` and [`bulk`] implement the tree operations on raw
+//! - `read`, `cursor`, `write`, `merge` and `bulk` implement the tree operations on raw
 //!   byte keys.
-//! - [`table`] divides the key space into tables, and [`entry`] encodes the values of the key table.
-//! - [`check`] verifies a whole tree, and [`lenient`] reads what is left of a damaged one.
+//! - `table` divides the key space into tables, and `entry` encodes the values of the key table.
+//! - `check` verifies a whole tree, and `lenient` reads what is left of a damaged one.
 //!
 //! # Sources
 //!
@@ -395,7 +395,7 @@ impl<'a, R: ReadPages> IndexView<'a, R> {
         }
     }
 
-    /// Verifies the whole tree and returns its statistics; see [`check::check`].
+    /// Verifies the whole tree and returns its statistics; see `check::check`.
     ///
     /// # Errors
     ///
@@ -413,7 +413,7 @@ impl<R> Clone for IndexView<'_, R> {
 
 impl<R> Copy for IndexView<'_, R> {}
 
-/// A scan of the key table. It keeps its position after a miss, like the [`Cursor`] that it wraps.
+/// A scan of the key table. It keeps its position after a miss, like the `Cursor` that it wraps.
 pub struct EntryScan<'a, R> {
     cursor: Cursor<'a, R>,
 }
@@ -448,7 +448,7 @@ impl<R: ReadPages> EntryScan<'_, R> {
 /// One row of a metadata table: its key, without the table's prefix byte, and its value.
 pub type TableRow<'a> = (&'a [u8], Cow<'a, [u8]>);
 
-/// A scan of a metadata table. It keeps its position after a miss, like the [`Cursor`] that it wraps.
+/// A scan of a metadata table. It keeps its position after a miss, like the `Cursor` that it wraps.
 pub struct RowScan<'a, R> {
     cursor: Cursor<'a, R>,
 }

@@ -15,9 +15,9 @@ pub enum Table {
     /// Users, roles and the revision of the auth store.
     Auth = b'A',
     /// The revision to which a restore last bumped the store, as the big-endian key of the only row. See
-    /// [`rows`](crate::mvcc::hash::rows).
+    /// `mvcc::hash::rows`.
     Bump = b'b',
-    /// The [hash parts](crate::mvcc::hash::parts) of the records, keyed by the last sequence number of each row.
+    /// The hash parts of the records, keyed by the last sequence number of each row.
     HashPart = b'c',
     /// The finished chunks of the history, keyed by first sequence number.
     HistoryChunk = b'h',

@@ -215,7 +215,7 @@ impl Reclaim {
         }
     }
 
-    /// Sets the last record that the hash parts in the index cover, which is stored in [`PARTS_ROW`].
+    /// Sets the last record that the hash parts in the index cover, which is stored in `PARTS_ROW`.
     pub fn with_parts_through(self, last: Seq) -> Reclaim {
         Reclaim { parts: PartWriter::new(last), ..self }
     }
@@ -225,7 +225,7 @@ impl Reclaim {
         self.parts.is_paused = is_paused;
     }
 
-    /// Returns whether [`Reclaim::advance`] has hash parts to write. They free no space, so
+    /// Returns whether `Reclaim::advance` has hash parts to write. They free no space, so
     /// [`Reclaim::is_done`] ignores them.
     pub fn has_parts_to_write(&self, history: &History) -> bool {
         self.parts.due_chunk(history, self.mode, self.marked).is_some()
@@ -329,7 +329,7 @@ impl Reclaim {
         Ok(())
     }
 
-    /// Writes all out-of-date chunk rows and the [`ReclaimCheckpoint`] to the index. Call this before pinning
+    /// Writes all out-of-date chunk rows and the `ReclaimCheckpoint` to the index. Call this before pinning
     /// a checkpoint.
     ///
     /// # Errors

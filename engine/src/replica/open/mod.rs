@@ -84,7 +84,7 @@ pub enum Error {
     /// The files that record a repair cannot be read or written.
     #[error("cannot quarantine the damaged index and history: {0}")]
     Quarantine(DiskError),
-    /// A [marker](markers) cannot be read or removed.
+    /// A marker cannot be read or removed.
     #[error("{0}")]
     Marker(DiskError),
     /// The member has founded a second cluster by accident, and must stay stopped.

@@ -184,7 +184,7 @@ type RunOp<'a> = &'a mut dyn FnMut(Op) -> Result<(), DiskError>;
 
 /// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.
 ///
-/// It also writes the [hash parts](engine::mvcc::hash::parts), while each record is in the CPU's cache. An imported member
+/// It also writes the [hash parts](engine::mvcc::hash::HashPart), while each record is in the CPU's cache. An imported member
 /// compares its hash with a peer's before it serves, and both would otherwise have to read their whole history for that.
 struct KeyImporter {
     builder: StoreBuilder,
