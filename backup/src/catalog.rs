@@ -86,11 +86,13 @@ pub(crate) struct SnapshotName {
 
 impl SnapshotName {
     pub(crate) fn path(&self) -> String {
-        let SnapshotName { chain, revision, time, auth, checksum, .. } = self;
+        // The size comes from the listing of the objects.
+        let SnapshotName { chain, revision, time, auth, is_encrypted, checksum, size_bytes: _ } = self;
+        let AuthState { revision: auth_revision, is_enabled } = auth;
         let time = time.timestamp().strftime(TIME_FORMAT);
-        let enabled = if auth.is_enabled { "on" } else { "off" };
-        let suffix = format!("-{checksum:08x}.db.zst{}", if self.is_encrypted { ".age" } else { "" });
-        format!("chain-{chain:06}/snapshot-{time}-rev-{revision}-auth-{}-{enabled}{suffix}", auth.revision)
+        let enabled = if *is_enabled { "on" } else { "off" };
+        let suffix = format!("-{checksum:08x}.db.zst{}", if *is_encrypted { ".age" } else { "" });
+        format!("chain-{chain:06}/snapshot-{time}-rev-{revision}-auth-{auth_revision}-{enabled}{suffix}")
     }
 
     fn parse(chain: u32, file: &str, size_bytes: u64) -> Option<SnapshotName> {

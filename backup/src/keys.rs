@@ -144,9 +144,8 @@ impl SavedKeys {
     ///
     /// Returns [`Error::TemporaryFile`] if the value cannot be written.
     pub fn add(&mut self, kv: &KeyValue, time: Option<Time>) -> Result<(), Error> {
-        let KeyValue { create_revision, mod_revision, version, lease, .. } = *kv;
-        let kv =
-            wire::KeyValue { key: &kv.key, value: &kv.value, create_revision, mod_revision, version, lease };
+        let KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = *kv;
+        let kv = wire::KeyValue { key, value, create_revision, mod_revision, version, lease };
         self.add_borrowed(kv, time)
     }
 
@@ -166,8 +165,8 @@ impl SavedKeys {
         }
         let slot = self.slot_for(&key, kv.value.len());
         self.values.write_all_at(kv.value, slot.offset).map_err(Error::TemporaryFile)?;
-        let wire::KeyValue { create_revision, lease, .. } = kv;
-        let value_bytes = kv.value.len();
+        let wire::KeyValue { key: _, value, create_revision, mod_revision: _, version: _, lease } = kv;
+        let value_bytes = value.len();
         self.keys
             .insert(key, SavedKey { create_revision, lease, value_bytes, digest, state: last.state, slot });
         Ok(())

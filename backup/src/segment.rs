@@ -136,9 +136,10 @@ impl Position {
     }
 
     pub(crate) fn set_unwatched(&mut self, Unwatched { compacted, auth }: Unwatched) {
+        let AuthState { revision, is_enabled } = auth;
         self.compacted = compacted;
-        self.auth_revision = auth.revision;
-        self.is_auth_enabled = auth.is_enabled;
+        self.auth_revision = revision;
+        self.is_auth_enabled = is_enabled;
     }
 }
 
@@ -184,8 +185,8 @@ impl Change {
     /// plain text, whereas a fingerprint would let anyone test guesses of a value.
     pub(crate) fn outline(&self) -> u32 {
         self.checksum(|kv| {
-            let (key_len, value_len) = (kv.key.len() as i64, kv.value.len() as i64);
-            [kv.create_revision, kv.mod_revision, kv.version, kv.lease, key_len, value_len]
+            let KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = *kv;
+            [create_revision, mod_revision, version, lease, key.len() as i64, value.len() as i64]
                 .map(i64::to_le_bytes)
                 .concat()
         })
@@ -276,7 +277,9 @@ impl Segment {
     }
 
     fn header(&self, is_encrypted: bool) -> Header {
-        let (&Segment { previous_checksum, is_last_of_run, .. }, mut end) = (self, self.end.clone());
+        let Segment { ref end, previous_checksum, is_last_of_run, changes: _, previous_fingerprints: _ } =
+            *self;
+        let mut end = end.clone();
         if is_encrypted {
             end.fingerprints.clear();
         } else {
@@ -295,8 +298,8 @@ impl Segment {
     pub(crate) fn into_object(self, recipients: &Recipients) -> Bytes {
         let header = self.header(!recipients.is_empty()).encode_length_delimited_to_vec();
         let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes(), &header].concat();
-        let Segment { end: Position { fingerprints, .. }, changes, previous_fingerprints, .. } = self;
-        let body = Body { changes, fingerprints, previous_fingerprints }.encode_to_vec();
+        let Segment { end, changes, previous_fingerprints, previous_checksum: _, is_last_of_run: _ } = self;
+        let body = Body { changes, fingerprints: end.fingerprints, previous_fingerprints }.encode_to_vec();
         recipients
             .encode(&mut &body[..], body.len() as u64, &mut bytes)
             .expect("writing to memory cannot fail");
@@ -311,7 +314,7 @@ impl Segment {
         identities: &Identities,
     ) -> Result<Segment, SegmentError> {
         let mut contents = unwrap_object(bytes)?;
-        let Header { end, previous_checksum, is_last_of_run, is_encrypted, .. } =
+        let Header { end, previous_checksum, is_last_of_run, is_encrypted, after_revision: _ } =
             Header::take(name, &mut contents)?;
         let mut message = Vec::new();
         match identities.decode(&mut contents, is_encrypted, DECODED_BYTES_MAX, &mut message) {

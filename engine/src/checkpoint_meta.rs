@@ -85,19 +85,22 @@ impl CheckpointMeta {
 
     /// Encodes the metadata in the layout shown in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
+        let CheckpointMeta { root, state, applied, mark } = *self;
+        let StoreState { revision, compacted } = state;
+        let HistoryMark { last_seq, last_main, segment, offset, written, records } = mark;
         let mut out = Vec::with_capacity(LEN);
         out.put_u32_le(FORMAT);
-        out.put_slice(&self.root.encode());
-        out.put_i64_le(self.state.revision.0);
-        out.put_i64_le(self.state.compacted.0);
-        out.put_u64_le(self.applied.index);
-        out.put_u64_le(self.applied.term);
-        out.put_u64_le(self.mark.last_seq);
-        out.put_i64_le(self.mark.last_main);
-        out.put_u64_le(self.mark.segment);
-        out.put_u64_le(self.mark.offset);
-        out.put_u32_le(self.mark.written);
-        out.put_u32_le(self.mark.records);
+        out.put_slice(&root.encode());
+        out.put_i64_le(revision.0);
+        out.put_i64_le(compacted.0);
+        out.put_u64_le(applied.index);
+        out.put_u64_le(applied.term);
+        out.put_u64_le(last_seq);
+        out.put_i64_le(last_main);
+        out.put_u64_le(segment);
+        out.put_u64_le(offset);
+        out.put_u32_le(written);
+        out.put_u32_le(records);
         assert_eq!(out.len(), LEN);
         out
     }
@@ -155,11 +158,12 @@ impl IndexedConfState {
     /// Encodes the voter count (3 bytes), the format (1 byte, 0x80), the index (8 bytes), and the IDs of the
     /// voters and then the learners (8 bytes each), all little endian.
     pub fn encode(&self) -> Bytes {
+        let IndexedConfState { conf_state, index } = self;
         let mut out = BytesMut::new();
-        out.put_uint_le(self.conf_state.voters.len() as u64, 3);
+        out.put_uint_le(conf_state.voters.len() as u64, 3);
         out.put_u8(CONF_FORMAT);
-        out.put_u64_le(self.index);
-        for member in self.conf_state.members() {
+        out.put_u64_le(*index);
+        for member in conf_state.members() {
             out.put_u64_le(member.0);
         }
         out.freeze()

@@ -36,6 +36,8 @@
 //! The decoder validates all input, because entries come from the disk and from other members. A committed
 //! entry that cannot be decoded is treated as corruption and stops the process.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use bytes::BufMut;
 
 use crate::auth::{AuthRequest, Principal};
@@ -126,24 +128,24 @@ pub fn encode(out: &mut impl BufMut, id: RequestId, principal: Principal<'_>, wr
         }
         Write::DeleteRange(delete) => encode_delete(out, delete),
         Write::Txn(txn) => encode_txn(out, txn),
-        Write::Compact(compact) => {
-            out.put_u8(u8::from(compact.physical));
-            out.put_slice(&compact.revision.to_le_bytes());
+        Write::Compact(Compact { revision, physical }) => {
+            out.put_u8(u8::from(*physical));
+            out.put_slice(&revision.to_le_bytes());
         }
-        Write::Alarm(alarm) => {
-            out.put_slice(&[alarm.action as u8, alarm.kind as u8]);
-            out.put_slice(&alarm.member.0.to_le_bytes());
+        Write::Alarm(Alarm { action, member, kind }) => {
+            out.put_slice(&[*action as u8, *kind as u8]);
+            out.put_slice(&member.0.to_le_bytes());
         }
-        Write::LeaseGrant(grant) => {
-            out.put_slice(&grant.id.0.to_le_bytes());
-            out.put_slice(&grant.ttl.to_le_bytes());
+        Write::LeaseGrant(LeaseGrant { id, ttl }) => {
+            out.put_slice(&id.0.to_le_bytes());
+            out.put_slice(&ttl.to_le_bytes());
         }
         Write::LeaseRevoke(id) => out.put_slice(&id.0.to_le_bytes()),
         Write::LeaseCheckpoint(checkpoints) => {
             encode_count(out, checkpoints.len());
-            for checkpoint in checkpoints {
-                out.put_slice(&checkpoint.id.0.to_le_bytes());
-                out.put_slice(&checkpoint.remaining.to_le_bytes());
+            for LeaseCheckpoint { id, remaining } in checkpoints {
+                out.put_slice(&id.0.to_le_bytes());
+                out.put_slice(&remaining.to_le_bytes());
             }
         }
         Write::Auth(request) => {
@@ -165,48 +167,51 @@ fn encode_count(out: &mut impl BufMut, count: usize) {
 
 /// Encodes all fields of a put except the value.
 fn encode_put_header(out: &mut impl BufMut, put: &Put<'_>) {
-    out.put_u8(u8::from(put.prev_kv) | u8::from(put.ignore_value) << 1 | u8::from(put.ignore_lease) << 2);
-    out.put_slice(&put.lease.0.to_le_bytes());
-    encode_bytes(out, put.key);
+    let Put { key, value: _, lease, prev_kv, ignore_value, ignore_lease } = *put;
+    out.put_u8(u8::from(prev_kv) | u8::from(ignore_value) << 1 | u8::from(ignore_lease) << 2);
+    out.put_slice(&lease.0.to_le_bytes());
+    encode_bytes(out, key);
 }
 
 fn encode_key_range(out: &mut impl BufMut, keys: &KeyRange<'_>) {
-    let tag = match keys.end {
+    let KeyRange { key, end } = *keys;
+    let tag = match end {
         RangeEnd::Single => 0,
         RangeEnd::Unbounded => 1,
         RangeEnd::Before(_) => 2,
     };
     out.put_u8(tag);
-    encode_bytes(out, keys.key);
-    if let RangeEnd::Before(bound) = keys.end {
+    encode_bytes(out, key);
+    if let RangeEnd::Before(bound) = end {
         encode_bytes(out, bound);
     }
 }
 
 fn encode_delete(out: &mut impl BufMut, delete: &DeleteRange<'_>) {
-    out.put_u8(u8::from(delete.prev_kv));
-    encode_key_range(out, &delete.keys);
+    let DeleteRange { keys, prev_kv } = delete;
+    out.put_u8(u8::from(*prev_kv));
+    encode_key_range(out, keys);
 }
 
 fn encode_range(out: &mut impl BufMut, range: &Range<'_>) {
-    let flags =
-        u8::from(range.serializable) | u8::from(range.keys_only) << 1 | u8::from(range.count_only) << 2;
-    out.put_u8(flags);
-    encode_key_range(out, &range.keys);
-    out.put_slice(&range.order.number().to_le_bytes());
-    out.put_slice(&range.target.number().to_le_bytes());
-    let Filter { min_mod, max_mod, min_create, max_create } = range.filter;
-    for number in [range.limit, range.revision, min_mod, max_mod, min_create, max_create] {
+    let Range { keys, limit, revision, order, target, serializable, keys_only, count_only, filter } = *range;
+    out.put_u8(u8::from(serializable) | u8::from(keys_only) << 1 | u8::from(count_only) << 2);
+    encode_key_range(out, &keys);
+    out.put_slice(&order.number().to_le_bytes());
+    out.put_slice(&target.number().to_le_bytes());
+    let Filter { min_mod, max_mod, min_create, max_create } = filter;
+    for number in [limit, revision, min_mod, max_mod, min_create, max_create] {
         out.put_slice(&number.to_le_bytes());
     }
 }
 
 fn encode_txn(out: &mut impl BufMut, txn: &Txn<'_>) {
-    encode_count(out, txn.compare.len());
-    for compare in &txn.compare {
+    let Txn { compare: compares, success, failure } = txn;
+    encode_count(out, compares.len());
+    for compare in compares {
         encode_compare(out, compare);
     }
-    for ops in [&txn.success, &txn.failure] {
+    for ops in [success, failure] {
         encode_count(out, ops.len());
         for op in ops {
             encode_op(out, op);
@@ -238,9 +243,10 @@ fn encode_op(out: &mut impl BufMut, op: &Op<'_>) {
 }
 
 fn encode_compare(out: &mut impl BufMut, compare: &Compare<'_>) {
-    encode_key_range(out, &compare.keys);
-    out.put_slice(&compare.result.number().to_le_bytes());
-    let (target, number) = match compare.target {
+    let Compare { keys, result, target } = compare;
+    encode_key_range(out, keys);
+    out.put_slice(&result.number().to_le_bytes());
+    let (tag, number) = match *target {
         CompareTarget::Version(n) => (0, n),
         CompareTarget::Create(n) => (1, n),
         CompareTarget::Mod(n) => (2, n),
@@ -248,10 +254,11 @@ fn encode_compare(out: &mut impl BufMut, compare: &Compare<'_>) {
         CompareTarget::Lease(n) => (4, n),
         CompareTarget::Unknown(n) => (n, 0),
     };
-    out.put_slice(&target.to_le_bytes());
-    match compare.target {
-        CompareTarget::Value(value) => encode_bytes(out, value),
-        _ => out.put_slice(&number.to_le_bytes()),
+    out.put_slice(&tag.to_le_bytes());
+    if let CompareTarget::Value(value) = target {
+        encode_bytes(out, value);
+    } else {
+        out.put_slice(&number.to_le_bytes());
     }
 }
 

@@ -17,7 +17,7 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::range::Progress;
 use crate::mvcc::view::View;
-use crate::request::{AlarmAction, KeyRange, Op, Put, RangeEnd, Txn, Write};
+use crate::request::{AlarmAction, DeleteRange, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use crate::steps;
 use crate::types::LeaseId;
 
@@ -190,7 +190,7 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
     fn check_write(&mut self, write: &Write<'_>) -> Result<(), CheckInterruption> {
         match write {
             Write::Put(put) => self.check_put(put),
-            Write::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
+            Write::DeleteRange(delete) => self.check_delete(delete),
             Write::Txn(txn) => self.check_txn(txn, 0),
             Write::Alarm(alarm) if alarm.action == AlarmAction::Get => self.check_authenticated(),
             Write::Compact(_) | Write::Alarm(_) | Write::LeaseCheckpoint(_) => {
@@ -233,23 +233,25 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
             Op::Unset => Ok(()),
             Op::Range(range) => self.check_keys(Access::Read, range.keys),
             Op::Put(put) => self.check_put(put),
-            Op::DeleteRange(delete) => self.check_delete(delete.keys, delete.prev_kv),
+            Op::DeleteRange(delete) => self.check_delete(delete),
             Op::Txn(nested) => self.check_txn(nested, depth + 1),
         }
     }
 
     fn check_put(&mut self, put: &Put<'_>) -> Result<(), CheckInterruption> {
-        let keys = KeyRange::new(put.key, &[]);
+        let Put { key, value: _, lease, prev_kv, ignore_value: _, ignore_lease: _ } = *put;
+        let keys = KeyRange::new(key, &[]);
         self.check_keys(Access::Write, keys)?;
-        if put.lease != LeaseId::NONE {
+        if lease != LeaseId::NONE {
             // Attaching a key to a lease requires write access to all of the lease's keys, as revoking it
             // does.
-            self.check_lease_keys(Access::Write, put.lease)?;
+            self.check_lease_keys(Access::Write, lease)?;
         }
-        if put.prev_kv { self.check_keys(Access::Read, keys) } else { Ok(()) }
+        if prev_kv { self.check_keys(Access::Read, keys) } else { Ok(()) }
     }
 
-    fn check_delete(&mut self, keys: KeyRange<'_>, prev_kv: bool) -> Result<(), CheckInterruption> {
+    fn check_delete(&mut self, delete: &DeleteRange<'_>) -> Result<(), CheckInterruption> {
+        let DeleteRange { keys, prev_kv } = *delete;
         self.check_keys(Access::Write, keys)?;
         if prev_kv { self.check_keys(Access::Read, keys) } else { Ok(()) }
     }

@@ -263,7 +263,8 @@ fn first_put_of_deleted_key(ops: &[Op<'_>]) -> Option<usize> {
 }
 
 fn keeps_value_or_lease(put: &Put<'_>) -> bool {
-    put.ignore_value || put.ignore_lease
+    let Put { key: _, value: _, lease: _, prev_kv: _, ignore_value, ignore_lease } = *put;
+    ignore_value || ignore_lease
 }
 
 /// Checks one operation against the state before the transaction.

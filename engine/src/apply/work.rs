@@ -82,7 +82,8 @@ pub fn authorization_units(auth: &Auth, principal: Principal<'_>, write: &Write<
         Write::Put(put) => u64::from(put.lease != LeaseId::NONE),
         Write::Txn(txn) => leased_put_count(txn),
         Write::LeaseRevoke(_) => 1,
-        _ => 0,
+        Write::DeleteRange(_) | Write::Compact(_) | Write::Alarm(_) => 0,
+        Write::LeaseGrant(_) | Write::LeaseCheckpoint(_) | Write::Auth(_) => 0,
     };
     if lease_count == 0 {
         return 0;
@@ -101,7 +102,8 @@ fn leased_put_count(txn: &Txn<'_>) -> u64 {
 
 #[inline]
 fn of_put(put: &Put<'_>) -> Estimate {
-    Estimate { units: if put.ignore_value { KEPT_VALUE_UNITS } else { KEY_UNITS }, changes: 1 }
+    let Put { key: _, value: _, lease: _, prev_kv: _, ignore_value, ignore_lease: _ } = *put;
+    Estimate { units: if ignore_value { KEPT_VALUE_UNITS } else { KEY_UNITS }, changes: 1 }
 }
 
 struct Estimator<'i, 'p, R> {

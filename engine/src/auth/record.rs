@@ -55,12 +55,13 @@ impl Auth {
 
     /// Encodes the state as rows. The default state has no rows.
     pub fn rows(&self) -> Vec<EncodedAuthRow> {
+        let Auth { enabled: _, revision: _, users, roles } = self;
         let mut rows = Vec::new();
         if *self != Auth::default() {
             rows.push((vec![STATE], self.encode_state()));
         }
-        rows.extend(self.users.iter().map(|(name, user)| (row_key(USER, name), encode_user(name, user))));
-        rows.extend(self.roles.iter().map(|(name, role)| (row_key(ROLE, name), encode_role(name, role))));
+        rows.extend(users.iter().map(|(name, user)| (row_key(USER, name), encode_user(name, user))));
+        rows.extend(roles.iter().map(|(name, role)| (row_key(ROLE, name), encode_role(name, role))));
         rows
     }
 
@@ -114,12 +115,14 @@ pub(crate) fn parse_row(key: &[u8], value: &[u8]) -> Option<AuthRow> {
 /// Encodes an `authpb.User`. Its field numbers are name 1, password 2, roles 3 and options 4, in which
 /// `no_password` is field 1.
 pub(crate) fn encode_user(name: &[u8], user: &User) -> Vec<u8> {
+    // The grants are a cache of the permissions of the roles.
+    let User { password, no_password, roles, grants: _ } = user;
     let mut out = Vec::new();
     put_bytes_field(&mut out, 1, name);
-    put_bytes_field(&mut out, 2, &user.password);
-    user.roles.iter().for_each(|role| put_message(&mut out, 3, role));
+    put_bytes_field(&mut out, 2, password);
+    roles.iter().for_each(|role| put_message(&mut out, 3, role));
     let mut options = Vec::new();
-    put_int_field(&mut options, 1, i64::from(user.no_password));
+    put_int_field(&mut options, 1, i64::from(*no_password));
     put_message(&mut out, 4, &options);
     out
 }
@@ -127,9 +130,10 @@ pub(crate) fn encode_user(name: &[u8], user: &User) -> Vec<u8> {
 /// Encodes an `authpb.Role`. Its field numbers are name 1 and permissions 2. A permission has type 1, key 2
 /// and `range_end` 3.
 pub(crate) fn encode_role(name: &[u8], role: &Role) -> Vec<u8> {
+    let Role { permissions } = role;
     let mut out = Vec::new();
     put_bytes_field(&mut out, 1, name);
-    for Permission { access, key, range_end } in &role.permissions {
+    for Permission { access, key, range_end } in permissions {
         let mut permission = Vec::new();
         put_int_field(&mut permission, 1, *access as i64);
         put_bytes_field(&mut permission, 2, key);

@@ -53,7 +53,14 @@ impl<'a> AuthRequest<'a> {
     /// Returns whether the request changes users, roles or whether authentication is enabled, if it succeeds.
     pub fn is_change(&self) -> bool {
         use AuthRequest::*;
-        !matches!(self, Status | Authenticate(..) | UserGet(_) | UserList | RoleGet(_) | RoleList)
+        match self {
+            Status | Authenticate(..) | UserGet(_) | UserList | RoleGet(_) | RoleList => false,
+            Enable | Disable => true,
+            UserAdd(..) | UserDelete(_) | UserChangePassword(..) | UserGrantRole(..) | UserRevokeRole(..) => {
+                true
+            }
+            RoleAdd(_) | RoleDelete(_) | RoleGrant(..) | RoleRevoke(..) => true,
+        }
     }
 
     /// Splits the request into the fields that are written to the log.

@@ -24,9 +24,10 @@ pub struct Lease {
 impl Lease {
     /// Encodes the value of the lease's row.
     pub fn encode(&self) -> [u8; 16] {
+        let Lease { ttl, remaining } = self;
         let mut row = [0; 16];
-        row[..8].copy_from_slice(&self.ttl.to_le_bytes());
-        row[8..].copy_from_slice(&self.remaining.to_le_bytes());
+        row[..8].copy_from_slice(&ttl.to_le_bytes());
+        row[8..].copy_from_slice(&remaining.to_le_bytes());
         row
     }
 }

@@ -141,13 +141,14 @@ impl ClusterAttributes {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let (origin, detail) = match self.founding.map(|founding| founding.origin) {
+        let ClusterAttributes { version, founding } = self;
+        let (origin, detail) = match founding.map(|Founding { id: _, origin }| origin) {
             None => (NO_FOUNDING, 0),
             Some(Origin::Bootstrap) => (BOOTSTRAP, 0),
             Some(Origin::Restore { settled_index }) => (RESTORE, settled_index),
             Some(Origin::Forced { replaced }) => (FORCED, FoundingId::encode(replaced)),
         };
-        out.put_u32_le(self.version.0);
+        out.put_u32_le(version.0);
         out.put_u8(origin);
         out.put_u64_le(FoundingId::encode(self.founding_id()));
         out.put_u64_le(detail);

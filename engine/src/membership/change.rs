@@ -10,6 +10,8 @@
 //! ```
 //! Integers are little endian. An initial member with no known name or URLs has an empty context.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use bytes::{BufMut, Bytes};
 use raft::{ConfChange, ConfChangeOp, MemberId};
 
@@ -86,8 +88,9 @@ impl MemberChange {
 impl MemberProposal {
     /// Encodes the proposal as a Raft configuration change.
     pub fn encode(&self) -> ConfChange {
+        let MemberProposal { change, request, learners_max } = self;
         let mut attributes = Member::default();
-        let (op, kind) = match &self.change {
+        let (op, kind) = match change {
             MemberChange::Add(member) => {
                 attributes = member.clone();
                 let op = if member.is_learner { ConfChangeOp::AddLearner } else { ConfChangeOp::AddVoter };
@@ -95,25 +98,26 @@ impl MemberProposal {
             }
             MemberChange::Remove(_) => (ConfChangeOp::Remove, ADD_OR_REMOVE),
             MemberChange::Promote(_) => (ConfChangeOp::AddVoter, PROMOTION),
-            MemberChange::Update { peer_urls, .. } => {
+            MemberChange::Update { id: _, peer_urls } => {
                 attributes.peer_urls.clone_from(peer_urls);
                 (ConfChangeOp::Update, UPDATE)
             }
-            MemberChange::Register { name, client_urls, .. } => {
+            MemberChange::Register { id: _, name, client_urls } => {
                 attributes.name.clone_from(name);
                 attributes.client_urls.clone_from(client_urls);
                 (ConfChangeOp::Update, REGISTRATION)
             }
-            MemberChange::SetCluster { .. } => (ConfChangeOp::Update, SET_CLUSTER),
+            MemberChange::SetCluster { proposer: _, attributes: _ } => (ConfChangeOp::Update, SET_CLUSTER),
         };
         let mut context = vec![FORMAT, kind];
-        context.put_u16_le(self.learners_max);
-        context.put_u64_le(self.request.map_or(0, |request| request.0));
-        match &self.change {
-            MemberChange::SetCluster { attributes, .. } => attributes.encode(&mut context),
-            _ => record::put_attributes(&mut context, &attributes),
+        context.put_u16_le(*learners_max);
+        context.put_u64_le(request.map_or(0, |request| request.0));
+        if let MemberChange::SetCluster { proposer: _, attributes } = change {
+            attributes.encode(&mut context);
+        } else {
+            record::put_attributes(&mut context, &attributes);
         }
-        ConfChange { op, member: self.change.id(), context: context.into() }
+        ConfChange { op, member: change.id(), context: context.into() }
     }
 
     /// Decodes a configuration change from the log or from a peer. Returns `None` if it is malformed.

@@ -78,9 +78,11 @@ impl MemberRow {
 
 /// Appends the member's name, peer URLs and client URLs.
 pub(super) fn put_attributes(out: &mut Vec<u8>, member: &Member) {
-    put_string(out, &member.name);
-    put_strings(out, &member.peer_urls);
-    put_strings(out, &member.client_urls);
+    // The row or the configuration change around the attributes holds the ID and the learner flag.
+    let Member { id: _, name, peer_urls, client_urls, is_learner: _ } = member;
+    put_string(out, name);
+    put_strings(out, peer_urls);
+    put_strings(out, client_urls);
 }
 
 /// Decodes the output of [`put_attributes`]. Returns `None` if it is malformed or has trailing bytes.
@@ -88,7 +90,7 @@ pub(super) fn parse_attributes(mut rest: &[u8]) -> Option<Member> {
     let name = read_string(&mut rest)?;
     let peer_urls = read_strings(&mut rest)?;
     let client_urls = read_strings(&mut rest)?;
-    rest.is_empty().then(|| Member { name, peer_urls, client_urls, ..Member::default() })
+    rest.is_empty().then(|| Member { id: MemberId(0), name, peer_urls, client_urls, is_learner: false })
 }
 
 fn put_string(out: &mut Vec<u8>, string: &str) {

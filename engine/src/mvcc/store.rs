@@ -162,21 +162,23 @@ impl<W: WritePages> Store<W> {
     ///
     /// Returns a [`CacheMiss`] if an index page, or the old record for `ignore_value`, must be loaded first.
     pub fn put(&mut self, put: &Put<'_>) -> Result<Option<PrevKv>, CacheMiss> {
+        // The caller decides whether the response includes the previous version.
+        let Put { key, value, lease, prev_kv: _, ignore_value, ignore_lease } = *put;
         let main = self.next_revision();
-        let mut position = self.index.locate(put.key)?;
+        let mut position = self.index.locate(key)?;
         let newest = position.get()?;
         let alive = newest.filter(KeyEntry::is_live);
         let old_value = match alive {
-            Some(entry) if put.ignore_value => {
+            Some(entry) if ignore_value => {
                 let record = self.history.records().record(entry.seq)?.expect("a live key has its record");
                 record.fields().value.to_vec()
             }
             _ => Vec::new(),
         };
-        let value = if put.ignore_value { &old_value[..] } else { put.value };
+        let value = if ignore_value { &old_value[..] } else { value };
         let lease = match alive {
-            Some(entry) if put.ignore_lease => entry.lease,
-            _ => put.lease,
+            Some(entry) if ignore_lease => entry.lease,
+            _ => lease,
         };
         let mut generation = alive;
         seeded!(KeepGeneration, generation = newest);
@@ -185,15 +187,15 @@ impl<W: WritePages> Store<W> {
         // If reclaim has removed the key's tombstone from the index, the record gets no `prev` pointer.
         // Members may differ in this, but no response depends on it.
         let prev = newest.map(|entry| entry.seq);
-        let new = NewRecord { main, sub: self.change_count, prev, key: put.key, change };
+        let new = NewRecord { main, sub: self.change_count, prev, key, change };
         let old_lease = alive.map_or(LeaseId::NONE, |entry| entry.lease);
         if old_lease != lease {
-            self.attach(put.key, old_lease, lease)?;
-            position = self.index.locate(put.key)?;
+            self.attach(key, old_lease, lease)?;
+            position = self.index.locate(key)?;
         }
         Self::write(position, &mut self.history, &new, (created, version, lease))?;
         self.change_count += 1;
-        self.put_bytes += (put.key.len() + value.len()) as u64;
+        self.put_bytes += (key.len() + value.len()) as u64;
         Ok(alive.map(|KeyEntry { seq, wire_len, .. }| PrevKv { seq, wire_len }))
     }
 

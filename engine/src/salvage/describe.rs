@@ -1,5 +1,7 @@
 //! Describes the requests in the WAL for a loss report. Values and passwords are left out.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use storage::wal::Entry;
 
 use super::log::{Effects, command_of};
@@ -9,7 +11,7 @@ use crate::request::{AlarmAction, RangeEnd, Write};
 
 /// Describes each change that `entry` may make, in any branch of its transaction, such as `by "ann": put "key"`.
 pub fn describe_request(entry: &Entry) -> Vec<String> {
-    let Some(Command { principal, write, .. }) = command_of(entry) else { return Vec::new() };
+    let Some(Command { id: _, principal, write }) = command_of(entry) else { return Vec::new() };
     let effects = Effects::of(entry);
     let puts = effects.puts.iter().map(|(put, _)| format!("put {}", quote(put.key)));
     let deletes = effects.deletes.iter().map(|keys| match keys.end {
@@ -21,10 +23,16 @@ pub fn describe_request(entry: &Entry) -> Vec<String> {
         Write::LeaseGrant(grant) => Some(format!("grant lease {:016x}", grant.id.0)),
         Write::LeaseRevoke(id) => Some(format!("revoke lease {:016x}", id.0)),
         Write::Compact(compact) => Some(format!("compact at revision {}", compact.revision)),
-        Write::Alarm(alarm) if alarm.action == AlarmAction::Activate => Some("raise an alarm".into()),
-        Write::Alarm(alarm) if alarm.action == AlarmAction::Deactivate => Some("disarm an alarm".into()),
+        Write::Alarm(alarm) => match alarm.action {
+            AlarmAction::Activate => Some("raise an alarm".into()),
+            AlarmAction::Deactivate => Some("disarm an alarm".into()),
+            AlarmAction::Get => None,
+        },
         Write::Auth(request) => describe_auth_change(&request),
-        _ => None,
+        // These are among the puts and deletes.
+        Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) => None,
+        // No client has asked for this, so nobody needs to repeat it.
+        Write::LeaseCheckpoint(_) => None,
     };
     let caller = match principal {
         Principal::User(name, _) => format!("by {}", quote(name.as_bytes())),

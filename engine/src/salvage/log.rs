@@ -1,5 +1,7 @@
 //! Reads the WAL entries that follow the salvaged store, and describes what they do.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -12,7 +14,7 @@ use super::history::{Version, content_checksum};
 use crate::auth::{Auth, AuthRequest, Principal};
 use crate::checkpoint_meta;
 use crate::command::{self, Command};
-use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, Txn, Write};
+use crate::request::{AlarmAction, Compare, DeleteRange, KeyRange, Op, Put, Txn, Write};
 use crate::types::{LeaseId, Revision};
 
 /// The number of entries that are compared with the history to confirm one position in the WAL.
@@ -172,16 +174,17 @@ impl<'a> Effects<'a> {
     /// Collects the effects of `entry`. An entry without a decodable request has none.
     pub fn of(entry: &'a Entry) -> Effects<'a> {
         let mut effects = Effects::default();
-        let Some(Command { principal, write, .. }) = command_of(entry) else { return effects };
+        let Some(Command { id: _, principal, write }) = command_of(entry) else { return effects };
         match write {
             Write::Put(put) => {
-                effects.is_unconditional_put = put.lease == LeaseId::NONE
-                    && !put.ignore_value
-                    && !put.ignore_lease
+                let Put { key: _, value: _, lease, prev_kv: _, ignore_value, ignore_lease } = put;
+                effects.is_unconditional_put = lease == LeaseId::NONE
+                    && !ignore_value
+                    && !ignore_lease
                     && !matches!(principal, Principal::User(..));
                 effects.add_op(&Op::Put(put));
             }
-            Write::DeleteRange(delete) => effects.deletes.push(delete.keys),
+            Write::DeleteRange(delete) => effects.add_op(&Op::DeleteRange(delete)),
             Write::Txn(txn) => effects.add_txn(&txn),
             Write::Compact(compact) => effects.compaction = Some((Revision(compact.revision), principal)),
             Write::LeaseGrant(grant) => effects.granted = Some(grant.id),
@@ -194,14 +197,15 @@ impl<'a> Effects<'a> {
     }
 
     fn add_txn(&mut self, txn: &Txn<'a>) {
-        self.compares.extend(&txn.compare);
-        txn.success.iter().chain(&txn.failure).for_each(|op| self.add_op(op));
+        let Txn { compare, success, failure } = txn;
+        self.compares.extend(compare);
+        success.iter().chain(failure).for_each(|op| self.add_op(op));
     }
 
     fn add_op(&mut self, op: &Op<'a>) {
         match op {
             Op::Put(put) => self.puts.push((*put, content_checksum(put.key, put.value))),
-            Op::DeleteRange(delete) => self.deletes.push(delete.keys),
+            Op::DeleteRange(DeleteRange { keys, prev_kv: _ }) => self.deletes.push(*keys),
             Op::Txn(txn) => self.add_txn(txn),
             Op::Range(range) => self.affects_compaction |= range.revision != 0,
             Op::Unset => {}

@@ -333,3 +333,23 @@ impl Salvage {
 fn only_member(identity: Identity) -> IndexedConfState {
     IndexedConfState { conf_state: ConfState::new([identity.member], []), index: 0 }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::transfer::chunk;
+
+    #[test]
+    fn every_table_is_either_copied_or_rebuilt_by_a_salvage_and_by_a_raft_snapshot() {
+        for table in Table::ALL {
+            let (is_salvaged, is_sent) = match table {
+                Table::Auth | Table::Alarm | Table::Bump | Table::Lease | Table::Member => (true, true),
+                // A Raft snapshot has the configuration in its header, and the other rows belong to one member.
+                Table::Misc => (true, false),
+                Table::HashPart | Table::HistoryChunk | Table::Keys | Table::LeaseKeys => (false, false),
+            };
+            assert_eq!(METADATA_TABLES.contains(&table), is_salvaged, "{table:?}");
+            assert_eq!(chunk::METADATA_TABLES.contains(&table), is_sent, "{table:?}");
+        }
+    }
+}

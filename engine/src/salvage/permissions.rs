@@ -35,7 +35,7 @@ pub(super) fn recover_auth(
     for (applied, mut auth) in starts {
         let log = LogRemains::read(disk, identity, Some(applied))?;
         let Some(entries) = log.as_ref().and_then(|log| log.entries_through(last)) else { continue };
-        for Command { principal, write, .. } in entries.iter().filter_map(command_of) {
+        for Command { id: _, principal, write } in entries.iter().filter_map(command_of) {
             if let Write::Auth(request) = write
                 && let Ok((_, Some(changed), _)) = auth.execute(principal, &request)
             {
@@ -86,7 +86,7 @@ impl AuthRemains {
         let is_suggested = last_switch == Some(true) || next.as_ref().is_some_and(is_by_user);
         let stored = rows.iter().find_map(|row| match row {
             AuthRow::State(is_enabled, _) => Some(*is_enabled),
-            _ => None,
+            AuthRow::User(..) | AuthRow::Role(..) => None,
         });
         let is_enabled = stored.filter(|is_enabled| !may_be_outdated || !(*is_enabled || is_suggested));
         if may_be_outdated || (is_enabled.is_none() && last_switch == Some(false)) {
@@ -120,8 +120,11 @@ impl AuthRemains {
             Principal::Anonymous if passes || !self.may_be_enabled => Some(true),
             Principal::Anonymous => self.is_enabled.map(|_| false),
             Principal::User(_, revision) if passes => {
-                let names_keys =
-                    matches!(command.write, Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_));
+                let names_keys = match command.write {
+                    Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) => true,
+                    Write::Compact(_) | Write::Alarm(_) | Write::Auth(_) => false,
+                    Write::LeaseGrant(_) | Write::LeaseRevoke(_) | Write::LeaseCheckpoint(_) => false,
+                };
                 (!names_keys || revision >= self.revision_min).then_some(true)
             }
             Principal::User(name, _) => {

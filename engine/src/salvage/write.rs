@@ -126,7 +126,7 @@ impl NewStore {
     }
 
     fn add_placeholder(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), BuildError> {
-        let KeyEntry { seq, modified: main, created, version, lease, .. } = *entry;
+        let KeyEntry { seq, modified: main, created, version, lease, wire_len: _, tombstone: _ } = *entry;
         let change = Change::Put { value: PLACEHOLDER, created, version, lease };
         let mut bytes = Vec::new();
         record::encode(&mut bytes, seq, None, &NewRecord { main, sub: 0, prev: None, key, change });

@@ -29,11 +29,12 @@ pub fn check_range(range: &Range<'_>) -> Result<(), ApiError> {
 /// Returns [`ApiError::EmptyKey`], [`ApiError::ValueProvided`] or [`ApiError::LeaseProvided`], checked in
 /// that order.
 pub fn check_put(put: &Put<'_>) -> Result<(), ApiError> {
-    check_key(put.key)?;
-    if put.ignore_value && !put.value.is_empty() {
+    let Put { key, value, lease, prev_kv: _, ignore_value, ignore_lease } = *put;
+    check_key(key)?;
+    if ignore_value && !value.is_empty() {
         return Err(ApiError::ValueProvided);
     }
-    if put.ignore_lease && put.lease != LeaseId::NONE {
+    if ignore_lease && lease != LeaseId::NONE {
         return Err(ApiError::LeaseProvided);
     }
     Ok(())

@@ -36,7 +36,10 @@ pub fn peer_urls<'a>(
             MemberChange::Add(Member { id, peer_urls, .. }) | MemberChange::Update { id, peer_urls } => {
                 Some((id, peer_urls))
             }
-            _ => None,
+            MemberChange::Remove(_)
+            | MemberChange::Promote(_)
+            | MemberChange::Register { .. }
+            | MemberChange::SetCluster { .. } => None,
         }
     });
     let all = members.map(|member| (member.id, member.peer_urls.clone())).chain(logged);

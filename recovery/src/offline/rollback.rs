@@ -5,6 +5,8 @@
 //! when it starts. However, it does not repeat all of Kontiki's checks. The users and the members are therefore
 //! followed through the log, and an entry that one of those checks rejects loses its content.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Instant;
@@ -18,7 +20,7 @@ use engine::membership::{ClusterMembers, MemberChange, MemberProposal};
 use engine::mvcc::range::Progress;
 use engine::progress::{OnProgress, StageProgress};
 use engine::replica::{Config, Fatal, WritableStore, open};
-use engine::request::{AlarmKind, KeyRange, Op, RangeEnd, Txn, Write};
+use engine::request::{AlarmKind, DeleteRange, KeyRange, Op, RangeEnd, Txn, Write};
 use engine::snapshot::bbolt::{Image, SnapshotMetadata, read_all_leases};
 use engine::types::{Member, MemberId, Revision};
 use raft::{ConfChange, ConfState};
@@ -260,7 +262,14 @@ impl<'a> RollbackSource<'a> {
                 match command.write {
                     _ if is_rejected => Action::None,
                     Write::Txn(txn) => txn_action(&auth, command.id, command.principal, txn),
-                    _ => Action::Command(entry.data.clone()),
+                    Write::Put(_)
+                    | Write::DeleteRange(_)
+                    | Write::Compact(_)
+                    | Write::Alarm(_)
+                    | Write::LeaseGrant(_)
+                    | Write::LeaseRevoke(_)
+                    | Write::LeaseCheckpoint(_)
+                    | Write::Auth(_) => Action::Command(entry.data.clone()),
                 }
             };
             self.tail.size_bytes += entry.data.len() as u64;
@@ -323,7 +332,7 @@ fn conf_state(members: &ClusterMembers) -> ConfState {
 
 /// Makes the proposed change to `members` if it is valid, and returns what etcd must do about it.
 fn membership_action(members: &mut ClusterMembers, proposal: MemberProposal) -> Action {
-    let MemberProposal { change, learners_max, .. } = proposal;
+    let MemberProposal { change, request: _, learners_max } = proposal;
     if matches!(change, MemberChange::SetCluster { .. }) || members.check(&change, learners_max).is_err() {
         return Action::None;
     }
@@ -357,8 +366,11 @@ fn authorize_ranges(auth: &Auth, principal: Principal<'_>, txn: &mut Txn<'_>) ->
     txn.compare.iter_mut().all(|compare| authorize(Access::Read, false, &mut compare.keys))
         && txn.success.iter_mut().chain(&mut txn.failure).all(|op| match op {
             Op::Range(range) => authorize(Access::Read, false, &mut range.keys),
-            Op::Put(put) => authorize(Access::Write, put.prev_kv, &mut KeyRange::new(put.key, &[])),
-            Op::DeleteRange(delete) => authorize(Access::Write, delete.prev_kv, &mut delete.keys),
+            // The permissions for a lease depend on its keys, so etcd checks them.
+            Op::Put(Put { key, value: _, lease: _, prev_kv, ignore_value: _, ignore_lease: _ }) => {
+                authorize(Access::Write, *prev_kv, &mut KeyRange::new(key, &[]))
+            }
+            Op::DeleteRange(DeleteRange { keys, prev_kv }) => authorize(Access::Write, *prev_kv, keys),
             Op::Txn(nested) => authorize_ranges(auth, principal, nested),
             Op::Unset => true,
         })

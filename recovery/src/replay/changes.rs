@@ -1,5 +1,7 @@
 //! Works out which keys a request would change, without applying it.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -7,7 +9,7 @@ use engine::apply::{CompareTask, chosen_ops};
 use engine::mvcc::index::{KeyEntry, Table};
 use engine::mvcc::range::Progress;
 use engine::replica::Fatal;
-use engine::request::{KeyRange, Op, Put, Write};
+use engine::request::{DeleteRange, KeyRange, Op, Put, Write};
 use engine::salvage::Version;
 use engine::types::LeaseId;
 use storage::sched::Budget;
@@ -43,12 +45,13 @@ impl<'a> KeyChanges<'a> {
                 changes.delete_attached(*id, member)?;
                 Vec::new()
             }
-            _ => Vec::new(),
+            Write::Compact(_) | Write::Alarm(_) | Write::Auth(_) => Vec::new(),
+            Write::LeaseGrant(_) | Write::LeaseCheckpoint(_) => Vec::new(),
         };
         for op in ops {
             match op {
                 Op::Put(put) => _ = changes.puts.insert(put.key, put),
-                Op::DeleteRange(delete) => changes.delete_range(delete.keys, member)?,
+                Op::DeleteRange(DeleteRange { keys, prev_kv: _ }) => changes.delete_range(keys, member)?,
                 Op::Range(_) | Op::Txn(_) | Op::Unset => {}
             }
         }
@@ -100,8 +103,8 @@ impl<'a> KeyChanges<'a> {
                 self.deleted.contains_key(&*version.key) || self.created_and_deleted.contains(&*version.key)
             } else {
                 self.puts.get(&*version.key).is_some_and(|put| {
-                    (put.ignore_value || *put.value == **value)
-                        && (put.ignore_lease || put.lease == version.lease)
+                    let Put { key: _, value: written, lease, prev_kv: _, ignore_value, ignore_lease } = *put;
+                    (ignore_value || *written == **value) && (ignore_lease || lease == version.lease)
                 })
             }
         };

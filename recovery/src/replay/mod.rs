@@ -4,6 +4,8 @@
 //! the history after the checkpoint decides, as far as it reaches: a request that it does not show had no effect,
 //! and a transaction whose entry is lost is copied from it. `docs/internals/salvage.md` describes the design.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 mod changes;
 pub(crate) mod salvaged;
 mod unchecked;
@@ -54,7 +56,7 @@ pub(crate) fn replay(
     on_progress: OnProgress<'_>,
 ) -> Result<Replayed, Fatal> {
     let last = log.last();
-    let LogRemains { mut entries, boundary, commit, is_complete, .. } = log;
+    let LogRemains { mut entries, boundary, commit, is_complete } = log;
     let mut rest = std::mem::take(&mut later.entries);
     rest.retain(|entry| entry.index > last.index && entry.term >= last.term);
     // The same leader has appended both entries, so the lost blocks have not changed the log.
@@ -163,10 +165,17 @@ impl Replay<'_, '_> {
     /// because applying checks them.
     fn is_permitted(&mut self, command: &Command<'_>) -> Result<Option<bool>, Fatal> {
         let Some(auth) = &self.auth else { return Ok(Some(true)) };
-        let (mut task, Command { principal, write, .. }) = (AuthorizeTask::default(), command);
+        let (mut task, Command { id: _, principal, write }) = (AuthorizeTask::default(), command);
         let decision = match write {
             Write::Auth(_) => auth.rows().check_admin(*principal),
-            _ => self.member.run(|store| {
+            Write::Put(_)
+            | Write::DeleteRange(_)
+            | Write::Txn(_)
+            | Write::Compact(_)
+            | Write::Alarm(_)
+            | Write::LeaseGrant(_)
+            | Write::LeaseRevoke(_)
+            | Write::LeaseCheckpoint(_) => self.member.run(|store| {
                 task.advance(auth.rows(), &store.building(), *principal, write, &mut { Budget::SLICE })
             })?,
         };
@@ -257,7 +266,9 @@ impl Replay<'_, '_> {
                 let is_applied = match command.write {
                     Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::Compact(_) => false,
                     Write::LeaseRevoke(_) => KeyChanges::of(&command.write, self.member)?.is_empty(),
-                    _ => true,
+                    Write::LeaseGrant(_) | Write::LeaseCheckpoint(_) | Write::Alarm(_) | Write::Auth(_) => {
+                        true
+                    }
                 };
                 if is_applied {
                     self.apply(entry, &command, &[])?;
@@ -305,12 +316,12 @@ fn split_at_history_end<'a>(entries: &'a [Entry], copied: &[Version]) -> (&'a [E
 
 /// Returns whether the principals of `entries` agree with `auth`, up to the first request that may change it.
 fn is_auth_unchanged<'a>(auth: &Auth, entries: impl Iterator<Item = &'a Entry>) -> bool {
-    for Command { principal, write, .. } in entries.filter_map(salvage::command_of) {
+    for Command { id: _, principal, write } in entries.filter_map(salvage::command_of) {
         match principal {
             Principal::Anonymous if auth.enabled && !matches!(write, Write::Auth(_)) => return false,
             Principal::User(_, revision) if !auth.enabled || revision > auth.revision => return false,
             _ if matches!(write, Write::Auth(request) if request.is_change()) => break,
-            _ => {}
+            Principal::Anonymous | Principal::User(..) | Principal::Member => {}
         }
     }
     true

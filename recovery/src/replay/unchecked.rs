@@ -3,6 +3,8 @@
 //! Either guess can be wrong, so the snapshot keeps the data of both. A put is applied, and the previous value stays
 //! in the history. No key is removed for good, no history is compacted, and users, roles and alarms are not changed.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use std::collections::BTreeMap;
 
 use engine::command::Command;
@@ -66,7 +68,7 @@ impl UncheckedRequests {
                 !changes.puts.is_empty() || self.is_deletion_needed(entry.index, &changes)
             }
             Write::LeaseGrant(_) => true,
-            _ => false,
+            Write::Compact(_) | Write::Alarm(_) | Write::LeaseCheckpoint(_) | Write::Auth(_) => false,
         };
         if is_applied {
             let revoked = if let Write::LeaseRevoke(id) = command.write { id } else { LeaseId::NONE };

@@ -179,15 +179,15 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
     };
     match method {
         Method::Authenticate => {
-            let request: AuthenticateRequest = pb::decode(message)?;
-            decoded.name = request.name.into_bytes();
-            decoded.password = Some(request.password);
+            let AuthenticateRequest { name, password } = pb::decode(message)?;
+            decoded.name = name.into_bytes();
+            decoded.password = Some(password);
         }
         Method::AuthUserAdd => {
-            let request: AuthUserAddRequest = pb::decode(message)?;
-            decoded.no_password = request.options.is_some_and(|options| options.no_password);
-            decoded.name = request.name;
-            decoded.password = Some(request.password).filter(|_| !decoded.no_password);
+            let AuthUserAddRequest { name, password, options } = pb::decode(message)?;
+            decoded.no_password = options.is_some_and(|authpb::UserAddOptions { no_password }| no_password);
+            decoded.name = name;
+            decoded.password = Some(password).filter(|_| !decoded.no_password);
         }
         Method::AuthUserChangePassword => {
             let request: TextRequest = pb::decode(message)?;
@@ -204,9 +204,9 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
             decoded.argument = request.second;
         }
         Method::AuthRoleGrantPermission => {
-            let request: AuthRoleGrantPermissionRequest = pb::decode(message)?;
-            decoded.name = request.name;
-            decoded.permission = request.perm.and_then(permission_of);
+            let AuthRoleGrantPermissionRequest { name, perm } = pb::decode(message)?;
+            decoded.name = name;
+            decoded.permission = perm.and_then(permission_of);
         }
         Method::AuthRoleRevokePermission => {
             let request: TextRequest = pb::decode(message)?;
@@ -226,8 +226,9 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
 }
 
 fn permission_of(permission: authpb::Permission) -> Option<Permission> {
-    let access = Access::from_number(u8::try_from(permission.perm_type).ok()?)?;
-    Some(Permission { access, key: permission.key.into(), range_end: permission.range_end.into() })
+    let authpb::Permission { perm_type, key, range_end } = permission;
+    let access = Access::from_number(u8::try_from(perm_type).ok()?)?;
+    Some(Permission { access, key: key.into(), range_end: range_end.into() })
 }
 
 impl OwnedAuthRequest {

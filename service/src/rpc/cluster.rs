@@ -75,13 +75,13 @@ pub fn decode_member_list(message: &[u8]) -> Result<bool, Malformed> {
 ///
 /// Returns [`RpcError`] if the message is malformed, or if the peer URLs are missing or invalid.
 pub fn decode_member_add(message: &[u8], unix_seconds: u64) -> Result<Member, RpcError> {
-    let request: etcdserverpb::MemberAddRequest = pb::decode(message)?;
-    let urls = request.peer_ur_ls.iter().map(|url| Url::parse(url)).collect::<Result<Vec<_>, _>>();
+    let etcdserverpb::MemberAddRequest { peer_ur_ls, is_learner } = pb::decode(message)?;
+    let urls = peer_ur_ls.iter().map(|url| Url::parse(url)).collect::<Result<Vec<_>, _>>();
     let mut urls = urls.ok().filter(|urls| !urls.is_empty()).ok_or(ApiError::BadPeerUrls)?;
     urls.sort();
     let id = id::of_member(urls.iter().map(Url::as_str), &unix_seconds.to_string());
     let peer_urls = urls.iter().map(Url::to_string).collect();
-    Ok(Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() })
+    Ok(Member { id, peer_urls, is_learner, ..Member::default() })
 }
 
 /// Decodes a `MemberRemove` request.
@@ -90,8 +90,7 @@ pub fn decode_member_add(message: &[u8], unix_seconds: u64) -> Result<Member, Rp
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_remove(message: &[u8]) -> Result<MemberChange, Malformed> {
-    pb::decode(message)
-        .map(|request: etcdserverpb::MemberRemoveRequest| MemberChange::Remove(MemberId(request.id)))
+    pb::decode(message).map(|etcdserverpb::MemberRemoveRequest { id }| MemberChange::Remove(MemberId(id)))
 }
 
 /// Decodes a `MemberPromote` request.
@@ -100,8 +99,7 @@ pub fn decode_member_remove(message: &[u8]) -> Result<MemberChange, Malformed> {
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_promote(message: &[u8]) -> Result<MemberChange, Malformed> {
-    pb::decode(message)
-        .map(|request: etcdserverpb::MemberPromoteRequest| MemberChange::Promote(MemberId(request.id)))
+    pb::decode(message).map(|etcdserverpb::MemberPromoteRequest { id }| MemberChange::Promote(MemberId(id)))
 }
 
 /// Decodes a `MemberUpdate` request. The peer URLs are passed on unchanged.
@@ -110,9 +108,9 @@ pub fn decode_member_promote(message: &[u8]) -> Result<MemberChange, Malformed> 
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_update(message: &[u8]) -> Result<MemberChange, Malformed> {
-    pb::decode(message).map(|request: etcdserverpb::MemberUpdateRequest| MemberChange::Update {
-        id: MemberId(request.id),
-        peer_urls: request.peer_ur_ls,
+    pb::decode(message).map(|etcdserverpb::MemberUpdateRequest { id, peer_ur_ls }| MemberChange::Update {
+        id: MemberId(id),
+        peer_urls: peer_ur_ls,
     })
 }
 

@@ -254,21 +254,22 @@ impl Model {
 
 impl OpenTxn {
     fn put(&mut self, put: &Put<'_>) -> ResolvedResponse {
+        let Put { key, value, lease, prev_kv, ignore_value, ignore_lease } = *put;
         let main = self.revision + 1;
-        let prev = self.keys.get(put.key).cloned();
+        let prev = self.keys.get(key).cloned();
         let (created, version) = prev.as_ref().map_or((main, 1), |kv| (kv.created, kv.version + 1));
         let value = match &prev {
-            Some(kv) if put.ignore_value => kv.value.clone(),
-            _ => put.value.to_vec(),
+            Some(kv) if ignore_value => kv.value.clone(),
+            _ => value.to_vec(),
         };
         let lease = match &prev {
-            Some(kv) if put.ignore_lease => kv.lease,
-            _ => put.lease,
+            Some(kv) if ignore_lease => kv.lease,
+            _ => lease,
         };
-        let kv = Kv { key: put.key.to_vec(), value, created, modified: main, version, lease };
-        self.keys.insert(put.key.to_vec(), kv);
+        let kv = Kv { key: key.to_vec(), value, created, modified: main, version, lease };
+        self.keys.insert(key.to_vec(), kv);
         self.changed = true;
-        ResolvedResponse::Put { revision: main, prev: prev.filter(|_| put.prev_kv) }
+        ResolvedResponse::Put { revision: main, prev: prev.filter(|_| prev_kv) }
     }
 
     fn revoke(&mut self, id: LeaseId) -> ResolvedResponse {

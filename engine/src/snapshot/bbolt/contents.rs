@@ -94,16 +94,29 @@ pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the rows of every bucket except `key` and `lease`, by bucket name.
 pub(super) fn rows(metadata: &SnapshotMetadata) -> BTreeMap<&'static str, BucketRows> {
+    let SnapshotMetadata {
+        alarms,
+        members,
+        removed,
+        auth,
+        storage_version,
+        leases: _,
+        // `meta_rows` writes these four.
+        source: _,
+        applied: _,
+        conf_state: _,
+        compacted: _,
+    } = metadata;
     let mut rows: BTreeMap<_, BucketRows> = BUCKETS.map(|bucket| (bucket, BucketRows::new())).into();
-    rows.insert("alarm", metadata.alarms.iter().map(|&alarm| (alarm_key(alarm), Vec::new())).collect());
-    put_auth(&metadata.auth, &mut rows);
-    let version = metadata.storage_version.clone().into_bytes();
+    rows.insert("alarm", alarms.iter().map(|&alarm| (alarm_key(alarm), Vec::new())).collect());
+    put_auth(auth, &mut rows);
+    let version = storage_version.clone().into_bytes();
     rows.insert("cluster", [(b"clusterVersion".to_vec(), version)].into());
     let member =
         |member: &Member| (format!("{:x}", member.id).into_bytes(), member_json(member).into_bytes());
-    rows.insert("members", metadata.members.iter().map(member).collect());
-    let removed = |id: &MemberId| (format!("{id:x}").into_bytes(), b"removed".to_vec());
-    rows.insert("members_removed", metadata.removed.iter().map(removed).collect());
+    rows.insert("members", members.iter().map(member).collect());
+    let removal = |id: &MemberId| (format!("{id:x}").into_bytes(), b"removed".to_vec());
+    rows.insert("members_removed", removed.iter().map(removal).collect());
     rows.insert("meta", meta_rows(metadata));
     rows
 }
@@ -112,12 +125,13 @@ fn put_auth(auth: &Auth, rows: &mut BTreeMap<&'static str, BucketRows>) {
     if *auth == Auth::default() {
         return;
     }
+    let Auth { enabled, revision, users, roles } = auth;
     let state = [
-        (b"authEnabled".to_vec(), vec![u8::from(auth.enabled)]),
-        (b"authRevision".to_vec(), auth.revision.to_be_bytes().to_vec()),
+        (b"authEnabled".to_vec(), vec![u8::from(*enabled)]),
+        (b"authRevision".to_vec(), revision.to_be_bytes().to_vec()),
     ];
-    let users = auth.users.iter().map(|(name, user)| (name.clone(), encode_user(name, user)));
-    let roles = auth.roles.iter().map(|(name, role)| (name.clone(), encode_role(name, role)));
+    let users = users.iter().map(|(name, user)| (name.clone(), encode_user(name, user)));
+    let roles = roles.iter().map(|(name, role)| (name.clone(), encode_role(name, role)));
     rows.insert("auth", state.into());
     rows.insert("authUsers", users.collect());
     rows.insert("authRoles", roles.collect());
@@ -153,34 +167,37 @@ fn alarm_key((member, kind): (MemberId, AlarmKind)) -> Vec<u8> {
 
 /// Encodes the value of the lease row with key `row`, which is a `leasepb.Lease`.
 pub fn lease_value(row: [u8; 8], lease: &Lease) -> Vec<u8> {
+    let Lease { ttl, remaining } = *lease;
     let mut value = Vec::new();
-    for (field, number) in [(1, i64::from_be_bytes(row)), (2, lease.ttl), (3, lease.remaining)] {
+    for (field, number) in [(1, i64::from_be_bytes(row)), (2, ttl), (3, remaining)] {
         wire::put_int_field(&mut value, field, number);
     }
     value
 }
 
 fn member_json(member: &Member) -> String {
-    let mut json = format!(r#"{{"id":{},"peerURLs":{}"#, member.id, json_list(&member.peer_urls));
-    if member.is_learner {
+    let Member { id, name, peer_urls, client_urls, is_learner } = member;
+    let mut json = format!(r#"{{"id":{},"peerURLs":{}"#, id, json_list(peer_urls));
+    if *is_learner {
         json += r#","isLearner":true"#;
     }
-    if !member.name.is_empty() {
-        json += &format!(r#","name":{}"#, json_string(&member.name));
+    if !name.is_empty() {
+        json += &format!(r#","name":{}"#, json_string(name));
     }
-    if !member.client_urls.is_empty() {
-        json += &format!(r#","clientURLs":{}"#, json_list(&member.client_urls));
+    if !client_urls.is_empty() {
+        json += &format!(r#","clientURLs":{}"#, json_list(client_urls));
     }
     json + "}"
 }
 
 fn conf_state_json(conf_state: &ConfState) -> String {
+    let ConfState { voters, learners } = conf_state;
     let list = |members: &[MemberId]| {
         members.iter().map(|member| member.0.to_string()).collect::<Vec<_>>().join(",")
     };
-    let mut json = format!(r#"{{"voters":[{}]"#, list(&conf_state.voters));
-    if !conf_state.learners.is_empty() {
-        json += &format!(r#","learners":[{}]"#, list(&conf_state.learners));
+    let mut json = format!(r#"{{"voters":[{}]"#, list(voters));
+    if !learners.is_empty() {
+        json += &format!(r#","learners":[{}]"#, list(learners));
     }
     json + r#","auto_leave":false}"#
 }

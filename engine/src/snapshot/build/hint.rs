@@ -33,16 +33,17 @@ impl<'a> Hint<'a> {
 
     /// Works like [`Hint::from_record`] for a caller that already has the record's `fields`.
     pub fn from_fields(record: &Record<'_>, fields: &KeyValue<'a>) -> Option<Hint<'a>> {
+        let KeyValue { key, create_revision, mod_revision: _, version, value: _, lease } = *fields;
         let entry = KeyEntry {
             seq: record.seq(),
             modified: record.main(),
-            created: Revision(fields.create_revision),
-            version: fields.version,
+            created: Revision(create_revision),
+            version,
             wire_len: record.wire().len() as u32,
-            lease: LeaseId(fields.lease),
+            lease: LeaseId(lease),
             tombstone: record.is_tombstone(),
         };
-        entry.is_valid().then_some(Hint { key: fields.key, entry })
+        entry.is_valid().then_some(Hint { key, entry })
     }
 
     /// Appends the encoded hint to `out`.

@@ -105,15 +105,17 @@ impl SnapshotChunk {
         out.put_u64_le(0);
         match self {
             SnapshotChunk::Header(header) => {
+                let SnapshotHeader { applied, state, watermark, last_seq, members, rows } = &**header;
+                let StoreState { revision, compacted } = state;
                 out.put_u8(1);
-                out.put_u64_le(header.applied.index);
-                out.put_u64_le(header.applied.term);
-                out.put_i64_le(header.state.revision.0);
-                out.put_i64_le(header.state.compacted.0);
-                out.put_i64_le(header.watermark.0);
-                out.put_u64_le(header.last_seq.0);
-                put_bytes(&mut out, &header.members.encode());
-                for (table, key, value) in &header.rows {
+                out.put_u64_le(applied.index);
+                out.put_u64_le(applied.term);
+                out.put_i64_le(revision.0);
+                out.put_i64_le(compacted.0);
+                out.put_i64_le(watermark.0);
+                out.put_u64_le(last_seq.0);
+                put_bytes(&mut out, &members.encode());
+                for (table, key, value) in rows {
                     out.put_u8(table.byte());
                     put_bytes(&mut out, key);
                     put_bytes(&mut out, value);

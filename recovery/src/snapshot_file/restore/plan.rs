@@ -171,7 +171,7 @@ impl<'a> KeyRow<'a> {
         if !is_well_formed || main.0 > REVISION_MAX {
             return Err(Error::malformed_row("key", key));
         }
-        let KeyValue { create_revision, mod_revision, version, .. } = kv;
+        let KeyValue { key: _, create_revision, mod_revision, version, value: _, lease: _ } = kv;
         // Each put of a key takes a revision of its own, and only the first has version 1.
         let numbers_fit = || {
             mod_revision == main.0
@@ -320,7 +320,7 @@ impl KeyChecker {
 
     /// Makes `row` the newest one of its key.
     fn add_version(&mut self, row: &KeyRow<'_>, position: u32) -> Result<(), Error> {
-        let KeyValue { key, create_revision, version, lease, .. } = row.kv;
+        let KeyValue { key, create_revision, mod_revision: _, version, value: _, lease } = row.kv;
         let older =
             self.newest.insert(key, NewestRow { position, create_revision, version, lease: LeaseId(lease) });
         if row.main > self.compacted {

@@ -5,6 +5,8 @@
 //! search follows the users, the roles and the alarms through the log. It reads keys only for the leases that
 //! transactions name.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::apply::alarm_error;
@@ -12,7 +14,7 @@ use engine::auth::{Access, Auth, AuthRequest, Principal};
 use engine::checkpoint_meta::NORMAL;
 use engine::command::{self, Command};
 use engine::replica::Replica;
-use engine::request::{Alarm, AlarmAction, AlarmKind, KeyRange, Op, Put, RangeEnd, Txn, Write};
+use engine::request::{Alarm, AlarmAction, AlarmKind, DeleteRange, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use engine::types::{LeaseId, MemberId};
 use engine::wire::KeyValue;
 use recovery::snapshot_file::read::{Database, Error};
@@ -132,7 +134,7 @@ impl Search {
     }
 
     fn visit(&mut self, command: &Command<'_>) -> Option<Ambiguity> {
-        let Command { write, principal, .. } = command;
+        let Command { id: _, write, principal } = command;
         if alarm_error(write, |kind| self.has_alarm(kind)).is_some() {
             return self.are_alarms_uncertain.then_some(Ambiguity::WriteDuringAlarm);
         }
@@ -151,7 +153,8 @@ impl Search {
                 }
                 puts(txn).into_iter().for_each(|put| self.attach(put.lease, put.key));
             }
-            _ => {}
+            Write::Alarm(_) | Write::Txn(_) | Write::DeleteRange(_) | Write::Compact(_) => {}
+            Write::LeaseGrant(_) | Write::LeaseRevoke(_) | Write::LeaseCheckpoint(_) => {}
         }
         None
     }
@@ -188,7 +191,7 @@ impl Search {
             Some(Op::Range(range)) => Some((Access::Read, range.keys)),
             Some(Op::Put(put)) => Some((Access::Write, KeyRange::new(put.key, &[]))),
             Some(Op::DeleteRange(delete)) => Some((Access::Write, delete.keys)),
-            _ => None,
+            Some(Op::Txn(_) | Op::Unset) | None => None,
         };
         let mut checks = txn.compare.iter().map(|compare| (Access::Read, compare.keys)).chain(first);
         checks.any(|(access, keys)| self.decide(user, access, keys) == Some(false))
@@ -213,18 +216,18 @@ impl Search {
         txn.compare.iter().all(|compare| permits(Access::Read, compare.keys))
             && txn.success.iter().chain(&txn.failure).all(|op| match op {
                 Op::Range(range) => permits(Access::Read, range.keys),
-                Op::DeleteRange(delete) => permits_write(delete.keys, delete.prev_kv),
-                Op::Put(put) => {
-                    let permits_attached = match self.lease_keys.get(&put.lease) {
+                Op::DeleteRange(DeleteRange { keys, prev_kv }) => permits_write(*keys, *prev_kv),
+                Op::Put(Put { key, value: _, lease, prev_kv, ignore_value: _, ignore_lease: _ }) => {
+                    let permits_attached = match self.lease_keys.get(lease) {
                         Some(keys) => keys.iter().all(|key| permits(Access::Write, KeyRange::new(key, &[]))),
                         // The keys of a user's lease have not been read.
                         None => {
-                            put.lease == LeaseId::NONE
+                            *lease == LeaseId::NONE
                                 || !matches!(user, Principal::User(..))
                                 || self.auth.is_root(user)
                         }
                     };
-                    permits_write(KeyRange::new(put.key, &[]), put.prev_kv) && permits_attached
+                    permits_write(KeyRange::new(key, &[]), *prev_kv) && permits_attached
                 }
                 Op::Txn(nested) => self.is_certainly_permitted(user, nested),
                 Op::Unset => true,

@@ -59,7 +59,14 @@ pub fn decode_range(bytes: &[u8]) -> Result<Range<'_>, Malformed> {
 /// Returns [`Malformed`] if `bytes` is not a valid encoding of that message.
 pub fn decode_put(bytes: &[u8]) -> Result<Put<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "PutRequest");
-    let mut put = Put::default();
+    let mut put = Put {
+        key: &[],
+        value: &[],
+        lease: LeaseId::NONE,
+        prev_kv: false,
+        ignore_value: false,
+        ignore_lease: false,
+    };
     while let Some(tag) = fields.next_tag()? {
         match tag.number {
             1 => put.key = fields.bytes(tag, "Key")?,
@@ -445,6 +452,31 @@ mod tests {
         fn garbage_never_panics(bytes in vec(any::<u8>(), 0..48)) {
             let _ = (decode_range(&bytes), decode_put(&bytes), decode_delete_range(&bytes));
             let _ = (decode_compact(&bytes), decode_txn(&bytes, 3));
+        }
+    }
+
+    /// The decoders skip unknown fields, so the compiler cannot tell that one lacks a field of its message.
+    #[test]
+    fn every_field_in_the_proto_file_is_decoded() {
+        type Decoder = fn(&[u8]) -> Result<(), Malformed>;
+        let decoders: [(&str, Decoder); 7] = [
+            ("RangeRequest", |bytes| decode_range(bytes).map(drop)),
+            ("PutRequest", |bytes| decode_put(bytes).map(drop)),
+            ("DeleteRangeRequest", |bytes| decode_delete_range(bytes).map(drop)),
+            ("CompactionRequest", |bytes| decode_compact(bytes).map(drop)),
+            ("TxnRequest", |bytes| decode_txn(bytes, 128).map(drop)),
+            ("RequestOp", |bytes| op(bytes, 128, 1).map(drop)),
+            ("Compare", |bytes| compare(bytes).map(drop)),
+        ];
+        let pool = prost_reflect::DescriptorPool::decode(net::pb::DESCRIPTORS).unwrap();
+        for (name, decode) in decoders {
+            for field in pool.get_message_by_name(&format!("etcdserverpb.{name}")).unwrap().fields() {
+                // No field has the type `fixed32`. A decoder rejects it in a field that it knows, and skips any other.
+                let mut bytes = Vec::new();
+                prost::encoding::fixed32::encode(field.number(), &0, &mut bytes);
+                let is_known = matches!(decode(&bytes), Err(Malformed::WrongWireType { .. }));
+                assert!(is_known, "the decoder in {} skips {}", file!(), field.full_name());
+            }
         }
     }
 

@@ -89,7 +89,7 @@ pub(super) fn time_to_live(
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_grant(message: &[u8]) -> Result<(LeaseId, i64), Malformed> {
-    pb::decode(message).map(|request: LeaseGrantRequest| (LeaseId(request.id), request.ttl))
+    pb::decode(message).map(|LeaseGrantRequest { id, ttl }| (LeaseId(id), ttl))
 }
 
 /// Decodes a `LeaseRevoke` request.
@@ -98,7 +98,7 @@ pub fn decode_grant(message: &[u8]) -> Result<(LeaseId, i64), Malformed> {
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_revoke(message: &[u8]) -> Result<LeaseId, Malformed> {
-    pb::decode(message).map(|request: LeaseRevokeRequest| LeaseId(request.id))
+    pb::decode(message).map(|LeaseRevokeRequest { id }| LeaseId(id))
 }
 
 /// Decodes one request of a `LeaseKeepAlive` stream.
@@ -153,7 +153,7 @@ const KEEP_ALIVE_LEN: usize = 64;
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_time_to_live(message: &[u8]) -> Result<(LeaseId, bool), Malformed> {
-    pb::decode(message).map(|request: LeaseTimeToLiveRequest| (LeaseId(request.id), request.keys))
+    pb::decode(message).map(|LeaseTimeToLiveRequest { id, keys }| (LeaseId(id), keys))
 }
 
 /// The encoded `keys` field of a `LeaseTimeToLive` response.

@@ -241,20 +241,20 @@ fn status_errors(info: &StatusInfo) -> Vec<String> {
 ///
 /// Returns [`RpcError`] if the message is malformed or is not a valid alarm request.
 pub fn decode_alarm(message: &[u8]) -> Result<Alarm, RpcError> {
-    let request: AlarmRequest = pb::decode(message)?;
-    let action = match alarm_request::AlarmAction::try_from(request.action) {
+    let AlarmRequest { action, member_id, alarm } = pb::decode(message)?;
+    let action = match alarm_request::AlarmAction::try_from(action) {
         Ok(alarm_request::AlarmAction::Get) => AlarmAction::Get,
         Ok(alarm_request::AlarmAction::Activate) => AlarmAction::Activate,
         Ok(alarm_request::AlarmAction::Deactivate) => AlarmAction::Deactivate,
         Err(_) => return Err(ApiError::UnknownMethod.into()),
     };
-    let kind = match AlarmType::try_from(request.alarm) {
+    let kind = match AlarmType::try_from(alarm) {
         Ok(AlarmType::None) => AlarmKind::None,
         Ok(AlarmType::Nospace) => AlarmKind::NoSpace,
         Ok(AlarmType::Corrupt) => AlarmKind::Corrupt,
         Err(_) => return Err(ApiError::UnknownMethod.into()),
     };
-    Ok(Alarm { action, member: MemberId(request.member_id), kind })
+    Ok(Alarm { action, member: MemberId(member_id), kind })
 }
 
 /// Encodes a `Hash` response.
