@@ -3,6 +3,16 @@
 //! Applying is deterministic, but only if the users, alarms and leases are intact and no entry is lost. Otherwise
 //! the history after the checkpoint decides, as far as it reaches: a request that it does not show had no effect,
 //! and a transaction whose entry is lost is copied from it. `docs/internals/salvage.md` describes the design.
+//!
+//! [`replay`] has four steps:
+//!
+//! 1. It applies the entries up to the first lost one. [`Replay::treatment`] has the rules for each request.
+//! 2. If entries are lost, it copies their transactions from the history, and continues the WAL if it can.
+//! 3. It writes the keys again that only an unchecked request has deleted.
+//! 4. It decides whether authentication is enabled in the result.
+//!
+//! The history is evidence only while the store agrees with it. As soon as the store gets a revision that the history
+//! does not show, the rest of the history is dropped.
 
 #![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
@@ -57,12 +67,8 @@ pub(crate) fn replay(
 ) -> Result<Replayed, Fatal> {
     let last = log.last();
     let LogRemains { mut entries, boundary, commit, is_complete } = log;
-    let mut rest = std::mem::take(&mut later.entries);
-    rest.retain(|entry| entry.index > last.index && entry.term >= last.term);
-    // The same leader has appended both entries, so the lost blocks have not changed the log.
-    let continues = rest.first().is_some_and(|first| first.term == last.term);
-    let consecutive = (1..).zip(&rest).take_while(|(n, entry)| continues && entry.index - last.index == *n);
-    entries.extend(rest.drain(..consecutive.count()));
+    let (continuation, rest) = split_at_first_loss(std::mem::take(&mut later.entries), last);
+    entries.extend(continuation);
     let unchecked = UncheckedRequests::new(entries.iter().chain(&rest));
     let confirmed = member.store.applied_revision();
     let mut replay = Replay {
@@ -95,22 +101,51 @@ pub(crate) fn replay(
     Ok(Replayed { last, count, confirmed, auth, kept_keys })
 }
 
+/// What the history after the checkpoint says about the next request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HistoryEvidence {
+    /// The history lacks the next revision, or the request would change no key.
+    Silent,
+    /// The request would make exactly the changes that the history has for the next revision.
+    Matches,
+    /// The request would make other changes.
+    Differs,
+}
+
+/// What a replay does with a request.
+enum Treatment {
+    /// The request is left out.
+    Skip,
+    /// The request is applied as on a running member, which checks its permissions.
+    Apply,
+    /// The request is applied without a check of its permissions.
+    ApplyPermitted,
+    /// Nothing shows whether the request was permitted, so [`UncheckedRequests`] keeps the data of both outcomes.
+    Unchecked,
+}
+
+/// The state of a replay between two entries.
 struct Replay<'a, 'd> {
     member: &'a mut OfflineStore<'d>,
+    /// The history that the store has not contradicted so far.
     later: LaterWrites,
+    /// What is known about the users and roles, or `None` while those of the store can be trusted.
     auth: Option<AuthRemains>,
     unchecked: UncheckedRequests,
     loss: &'a mut LossReport,
+    /// The last entry that has been handled, and the number of such entries.
     last: EntryId,
     count: u64,
     /// The highest index that the member knew to be committed.
     commit: u64,
+    /// The highest revision that is known to be committed.
     confirmed: Revision,
     /// The latest result of [`Replay::has_later_writer`]: a revision, and the entry that may have written it.
     writer: Option<(Revision, Option<u64>)>,
 }
 
 impl Replay<'_, '_> {
+    /// Applies `entries`, which must be consecutive and continue the store.
     fn apply_all(&mut self, entries: &[Entry], on_progress: OnProgress<'_>) -> Result<(), Fatal> {
         for (done, entry) in entries.iter().enumerate() {
             on_progress(StageProgress {
@@ -120,6 +155,7 @@ impl Replay<'_, '_> {
             });
             match salvage::command_of(entry) {
                 Some(command) => self.apply(entry, &command, &entries[done + 1..])?,
+                // This ignores a membership change or an empty entry, and fails if the command is malformed.
                 None => self.member.apply(entry.clone())?,
             }
             if entry.index <= self.commit {
@@ -133,25 +169,29 @@ impl Replay<'_, '_> {
 
     /// Applies `command`, which is in `entry`, unless it had no effect. `following` are the entries after it.
     fn apply(&mut self, entry: &Entry, command: &Command<'_>, following: &[Entry]) -> Result<(), Fatal> {
-        let (next, is_permitted) = (self.member.store.next_revision(), self.is_permitted(command)?);
-        let changes = if is_permitted.is_none() || self.later.transactions.contains_key(&next) {
+        let next = self.member.store.next_revision();
+        let is_permitted = self.is_permitted(command)?;
+        let recorded = self.later.transactions.get(&next);
+        // Only the comparison with the history and an unchecked request need the changes.
+        let changes = if recorded.is_some() || is_permitted.is_none() {
             KeyChanges::of(&command.write, self.member)?
         } else {
             KeyChanges::default()
         };
-        let recorded = self.later.transactions.get(&next).filter(|_| !changes.is_empty());
-        let is_recorded = recorded.map(|transaction| changes.are(transaction));
-        let may_have_failed = ADMISSION_TABLES.iter().any(|table| self.loss.damaged_tables.contains(table));
-        let has_failed = is_permitted == Some(false)
-            || (is_recorded == Some(false) && may_have_failed && self.has_later_writer(next, following));
-        match (&command.write, is_permitted.or(is_recorded.filter(|is_recorded| *is_recorded))) {
-            _ if has_failed => {}
-            (Write::Compact(_), Some(_)) if self.unchecked.needs_history() => {}
-            _ if self.auth.is_none() => self.member.apply(entry.clone())?,
-            (_, Some(_)) => self.member.apply_permitted(entry, command)?,
-            (_, None) => self.unchecked.handle((entry, command), changes, self.member, self.loss)?,
+        let evidence = match recorded.filter(|_| !changes.is_empty()) {
+            None => HistoryEvidence::Silent,
+            Some(transaction) if changes.are(transaction) => HistoryEvidence::Matches,
+            Some(_) => HistoryEvidence::Differs,
+        };
+        match self.treatment(&command.write, is_permitted, evidence, following) {
+            Treatment::Skip => {}
+            Treatment::Apply => self.member.apply(entry.clone())?,
+            Treatment::ApplyPermitted => self.member.apply_permitted(entry, command)?,
+            Treatment::Unchecked => {
+                self.unchecked.handle((entry, command), changes, self.member, self.loss)?
+            }
         }
-        if self.member.store.next_revision() > next && is_recorded != Some(true) {
+        if self.member.store.next_revision() > next && evidence != HistoryEvidence::Matches {
             // The history ends here, or it was written before the WAL was once cut.
             self.later.transactions.clear();
         }
@@ -161,11 +201,43 @@ impl Replay<'_, '_> {
         Ok(())
     }
 
+    /// Decides what to do with `write`, which `following` follow. The first rule that applies counts.
+    fn treatment(
+        &mut self,
+        write: &Write<'_>,
+        is_permitted: Option<bool>,
+        evidence: HistoryEvidence,
+        following: &[Entry],
+    ) -> Treatment {
+        // The surviving users and roles prove a denial. A match with the history is then that of a later request.
+        if is_permitted == Some(false) {
+            return Treatment::Skip;
+        }
+        // The request has failed for a reason that is lost, because a later one has created the next revision.
+        let may_have_failed = ADMISSION_TABLES.iter().any(|table| self.loss.damaged_tables.contains(table));
+        if evidence == HistoryEvidence::Differs
+            && may_have_failed
+            && self.has_later_writer(self.member.store.next_revision(), following)
+        {
+            return Treatment::Skip;
+        }
+        // Neither the users and roles nor the history show that the request was permitted.
+        if is_permitted.is_none() && evidence != HistoryEvidence::Matches {
+            return Treatment::Unchecked;
+        }
+        // A compaction would discard the values that unchecked requests have replaced.
+        if matches!(write, Write::Compact(_)) && self.unchecked.needs_history() {
+            return Treatment::Skip;
+        }
+        if self.auth.is_none() { Treatment::Apply } else { Treatment::ApplyPermitted }
+    }
+
     /// Returns whether the cluster has permitted `command`, if that is known. Intact users and roles give `true`,
     /// because applying checks them.
     fn is_permitted(&mut self, command: &Command<'_>) -> Result<Option<bool>, Fatal> {
         let Some(auth) = &self.auth else { return Ok(Some(true)) };
-        let (mut task, Command { id: _, principal, write }) = (AuthorizeTask::default(), command);
+        let Command { id: _, principal, write } = command;
+        let mut task = AuthorizeTask::default();
         let decision = match write {
             Write::Auth(_) => auth.rows().check_admin(*principal),
             Write::Put(_)
@@ -183,20 +255,23 @@ impl Replay<'_, '_> {
     }
 
     /// Returns whether one of `following` may have written the transaction of `revision` in the history.
+    ///
+    /// The history must have that revision. The result is kept until the replay reaches that entry or another revision,
+    /// so that a long run of denied requests takes only one search.
     fn has_later_writer(&mut self, revision: Revision, following: &[Entry]) -> bool {
         let Some(first) = following.first() else { return false };
-        let is_valid = |(at, index): &(Revision, Option<u64>)| {
-            *at == revision && index.is_none_or(|index| index >= first.index)
-        };
-        let (_, writer) = *self.writer.insert(self.writer.filter(is_valid).unwrap_or_else(|| {
-            let is_writer = |entry: &&Entry| {
-                let effects = Effects::of(entry);
-                self.later.transactions[&revision]
-                    .iter()
-                    .all(|(version, _)| effects.may_have_written(version))
-            };
-            (revision, following.iter().find(is_writer).map(|entry| entry.index))
-        }));
+        if let Some((searched, writer)) = self.writer
+            && searched == revision
+            && writer.is_none_or(|index| index >= first.index)
+        {
+            return writer.is_some();
+        }
+        let transaction = &self.later.transactions[&revision];
+        let writer = following.iter().find(|entry| {
+            let effects = Effects::of(entry);
+            transaction.iter().all(|(version, _)| effects.may_have_written(version))
+        });
+        self.writer = Some((revision, writer.map(|entry| entry.index)));
         writer.is_some()
     }
 
@@ -208,14 +283,17 @@ impl Replay<'_, '_> {
         if let Some((first, last)) = copied.first().zip(copied.last()) {
             self.loss.revisions_from_history = Some(first.main..=last.main);
             self.loss.is_replay_uncertain = true;
+            // Only committed entries are applied, so the history holds no others.
             self.confirmed = last.main;
             let (covered, following) = split_at_history_end(rest, &copied);
             rest = &rest[covered.len() + following.len()..];
+            // A lost entry may have changed users or roles. They stay trusted unless a later request suggests that.
             if self.auth.is_none()
                 && !is_auth_unchanged(self.member.store.auth(), covered.iter().chain(following))
             {
                 self.auth = Some(AuthRemains::new(Vec::new(), true, covered, following));
             }
+            // A lost entry may have changed any of these tables, and the history does not show that.
             let damaged =
                 ADMISSION_TABLES.into_iter().filter(|table| !self.loss.damaged_tables.contains(table));
             self.loss.damaged_tables.extend(damaged.collect::<Vec<_>>());
@@ -260,11 +338,13 @@ impl Replay<'_, '_> {
     }
 
     /// Applies the changes of leases, users and alarms among `entries`, whose changes of keys the store has.
+    /// A compaction is left out, which only keeps more history.
     fn apply_other_than_keys(&mut self, entries: &[Entry]) -> Result<(), Fatal> {
         for entry in entries {
             if let Some(command) = salvage::command_of(entry) {
                 let is_applied = match command.write {
                     Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::Compact(_) => false,
+                    // A lease that has keys at the end of the history was not revoked, or was granted again.
                     Write::LeaseRevoke(_) => KeyChanges::of(&command.write, self.member)?.is_empty(),
                     Write::LeaseGrant(_) | Write::LeaseCheckpoint(_) | Write::Alarm(_) | Write::Auth(_) => {
                         true
@@ -281,6 +361,9 @@ impl Replay<'_, '_> {
     }
 
     /// Creates the leases that a lost entry may have granted, and that `copied` changes or `following` entries use.
+    ///
+    /// That includes a lease that an earlier entry revokes, because the revocation may have been denied. A put that has
+    /// really failed is then applied, which is better than dropping one that was acknowledged.
     fn recreate_leases(&mut self, copied: &[Version], following: &[Entry]) -> Result<(), Fatal> {
         let (mut used, mut granted) = (BTreeSet::<LeaseId>::new(), BTreeSet::new());
         for change in copied.iter().filter(|change| change.lease != LeaseId::NONE) {
@@ -298,6 +381,18 @@ impl Replay<'_, '_> {
         }
         Ok(())
     }
+}
+
+/// Takes those of the readable `entries` that can follow `last`, the entry at which a start would end the WAL. Returns the
+/// ones that continue it without a gap, and the rest.
+fn split_at_first_loss(mut entries: Vec<Entry>, last: EntryId) -> (Vec<Entry>, Vec<Entry>) {
+    entries.retain(|entry| entry.index > last.index && entry.term >= last.term);
+    // If the same leader has appended both entries, the lost blocks between them have not changed the log.
+    let continues = entries.first().is_some_and(|first| first.term == last.term);
+    let consecutive =
+        (1..).zip(&entries).take_while(|(n, entry)| continues && entry.index - last.index == *n);
+    let rest = entries.split_off(consecutive.count());
+    (entries, rest)
 }
 
 /// Returns the entries whose results are in the history that ends with `copied`, and the consecutive ones that follow
