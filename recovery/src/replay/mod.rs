@@ -251,7 +251,14 @@ impl Replay<'_, '_> {
                 task.advance(auth.rows(), &store.building(), *principal, write, &mut { Budget::SLICE })
             })?,
         };
-        Ok(auth.decide(command, decision.is_ok()))
+        let is_permitted = auth.decide(command, decision.is_ok());
+        // A revocation needs the permission for every key of its lease, and the check above has not seen those that are
+        // deleted for the time being. It is certain only for a principal that may do everything.
+        if is_permitted == Some(true) && self.unchecked.revokes_deleted_keys(write) {
+            let is_admin = auth.rows().check_admin(*principal).is_ok();
+            return Ok(auth.decide(command, is_admin).filter(|is_permitted| *is_permitted));
+        }
+        Ok(is_permitted)
     }
 
     /// Returns whether one of `following` may have written the transaction of `revision` in the history.

@@ -5,7 +5,7 @@
 
 #![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::command::Command;
 use engine::mvcc::index::KeyEntry;
@@ -27,6 +27,8 @@ pub(super) struct UncheckedRequests {
     /// The keys that may have been deleted, each with its entry before that. The revision is that of the deletion,
     /// if it was applied.
     deleted: BTreeMap<Vec<u8>, (KeyEntry, Option<Revision>)>,
+    /// The leases of the keys whose deletion was applied. Such a key can be written again only while its lease exists.
+    needed_leases: BTreeSet<LeaseId>,
     /// Whether an unchecked request has created a revision.
     has_written: bool,
 }
@@ -43,12 +45,23 @@ impl UncheckedRequests {
                 }
             }
         }
-        UncheckedRequests { last_conditional, compared, deleted: BTreeMap::new(), has_written: false }
+        UncheckedRequests {
+            last_conditional,
+            compared,
+            deleted: BTreeMap::new(),
+            needed_leases: BTreeSet::new(),
+            has_written: false,
+        }
     }
 
     /// Returns whether a compaction could discard a value that an unchecked request has replaced.
     pub(super) fn needs_history(&self) -> bool {
         self.has_written
+    }
+
+    /// Returns whether `write` revokes a lease that would have more keys if the unchecked deletions were denied.
+    pub(super) fn revokes_deleted_keys(&self, write: &Write<'_>) -> bool {
+        matches!(write, Write::LeaseRevoke(id) if self.needed_leases.contains(id))
     }
 
     /// Applies or skips `command`, which is in `entry` and would make `changes`, and lists it in `loss`.
@@ -61,6 +74,7 @@ impl UncheckedRequests {
     ) -> Result<(), Fatal> {
         let before = member.store.applied_revision();
         let is_applied = match command.write {
+            Write::LeaseRevoke(_) if changes.is_empty() && self.revokes_deleted_keys(&command.write) => false,
             Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::LeaseRevoke(_) => {
                 if changes.is_empty() {
                     return member.apply_permitted(entry, command);
@@ -85,6 +99,10 @@ impl UncheckedRequests {
             None => format!("skipped after revision {before}"),
         };
         self.has_written |= written.is_some();
+        if written.is_some() {
+            let leases = changes.deleted.values().map(|entry| entry.lease);
+            self.needed_leases.extend(leases.filter(|id| *id != LeaseId::NONE));
+        }
         self.deleted.extend(changes.deleted.into_iter().map(|(key, entry)| (key, (entry, written))));
         let lines = salvage::describe_request(entry).into_iter();
         loss.unchecked_requests.extend(lines.map(|operation| format!("{outcome}, {operation}")));

@@ -151,6 +151,25 @@ fn transactions_after_an_unchecked_deletion_keep_their_results() {
 }
 
 #[test]
+fn lease_of_a_key_that_an_unchecked_request_deletes_is_revoked_only_by_root() {
+    let revoke = Write::LeaseRevoke(LeaseId(7));
+    for deletion in [delete(b"k", b""), revoke.clone()] {
+        for user in ["ann", "root"] {
+            let mut member = with_keys(member_with_users());
+            member.write_denied("ann", &deletion);
+            member.write_as(user, &revoke);
+            // This transaction makes the replay apply the deletion for the time being.
+            member.write(&Write::Txn(create(put(b"other", b""))));
+            let (intact, loss, found) = salvage_without_users(member.disk);
+            assert_eq!(value(&intact, b"k").is_some(), user == "ann");
+            assert_eq!(value(&found, b"k"), value(&intact, b"k"), "{user} after {deletion:?}: {loss:?}");
+            assert!(found.leases == intact.leases, "{user} after {deletion:?}: {loss:?}");
+            assert_eq!(loss.unchecked_requests.len(), 1 + usize::from(user == "ann"), "{loss:?}");
+        }
+    }
+}
+
+#[test]
 fn anonymous_writes_just_after_auth_enable_are_denied_or_listed() {
     for is_root_lost in [false, true] {
         let add_root = |member: &mut Member| {
