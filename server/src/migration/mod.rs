@@ -6,4 +6,5 @@
 
 mod handover;
 pub mod import;
+mod messages;
 pub mod rollback;

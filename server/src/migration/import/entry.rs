@@ -5,6 +5,8 @@
 //! the replica then applies the entry by the same rules as etcd. Only a request that cannot change any state
 //! becomes an empty entry. An unknown request is an error, because skipping it could lose a write.
 
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
 use std::path::Path;
 
 use base64::Engine;
@@ -17,24 +19,25 @@ use engine::membership::{MemberChange, MemberProposal};
 use engine::request::{AlarmAction, LeaseCheckpoint, LeaseGrant, Write};
 use engine::types::{LeaseId, Member, MemberId};
 use net::pb::wire::{Fields, Malformed};
+use net::pb::{self, authpb, etcdserverpb};
+use prost::Message;
 use serde::Deserialize;
 use service::rpc::kv::hot;
 use service::rpc::{lease, maintenance};
 use storage::wal::Entry;
 
 use super::error::ImportError;
-use super::fields::{bytes, bytes_list, integer};
 use super::wal::EtcdEntry;
+use crate::migration::messages::{
+    ConfChange, DowngradeInfoSet, InternalRaftRequest, MemberAttributes, MemberAttributesSet, Named,
+    PasswordChange, Request, RequestHeader, RoleGrant, RoleRevoke, UserAdd, UserRole, V2Probe, V2Request,
+};
 
 /// The kind of an etcd entry that holds an `InternalRaftRequest`, or nothing.
 pub(in crate::migration) const REQUEST: u64 = 0;
 
 /// The kind of an etcd entry that holds a `ConfChange`.
 pub(in crate::migration) const MEMBERSHIP_CHANGE: u64 = 1;
-
-/// The fields of an `InternalRaftRequest` that do not select the type of the request.
-const ID_FIELD: i32 = 1;
-const HEADER_FIELD: i32 = 100;
 
 /// The settings that etcd takes from its flags when it applies an entry. Kontiki's entries carry them, except for the
 /// quota.
@@ -53,6 +56,8 @@ pub struct ApplyLimits {
 pub(super) enum ConvertError {
     #[error("{0}")]
     Protobuf(#[from] Malformed),
+    #[error("{0}")]
+    Message(#[from] prost::DecodeError),
     #[error("{0}")]
     Json(#[from] serde_json::Error),
     #[error("it has the unknown type {0}")]
@@ -76,7 +81,9 @@ pub(super) struct MemberJson {
 }
 
 impl From<MemberJson> for Member {
-    fn from(MemberJson { id, name, peer_urls, client_urls, is_learner, .. }: MemberJson) -> Member {
+    fn from(
+        MemberJson { id, name, peer_urls, client_urls, is_learner, is_promote: _ }: MemberJson,
+    ) -> Member {
         let (peer_urls, client_urls) = (peer_urls.unwrap_or_default(), client_urls.unwrap_or_default());
         Member { id: MemberId(id), name, peer_urls, client_urls, is_learner }
     }
@@ -104,7 +111,7 @@ impl Effect {
                 None => request_effect(&entry.data, limits),
             },
             // etcd logs a request that names the ID 0, and then rejects it.
-            MEMBERSHIP_CHANGE if integer(&entry.data, 3)? == 0 => Ok(Effect::None),
+            MEMBERSHIP_CHANGE if ConfChange::decode(&entry.data[..])?.member == 0 => Ok(Effect::None),
             MEMBERSHIP_CHANGE => membership_change(&entry.data).map(Effect::Membership),
             kind => Err(ConvertError::UnknownType(kind)),
         }
@@ -137,39 +144,38 @@ pub(super) fn effect_of(entry: &EtcdEntry, wal: &Path, limits: ApplyLimits) -> R
 
 /// Decodes a `ConfChange`.
 pub(super) fn membership_change(message: &[u8]) -> Result<MemberChange, ConvertError> {
-    let id =
-        Some(integer(message, 3)?).filter(|id| *id != 0).ok_or(ConvertError::Unsupported("no member ID"))?;
-    let kind = integer(message, 2)?;
-    if kind == 1 {
-        return Ok(MemberChange::Remove(MemberId(id)));
+    let ConfChange { kind, member, context } = pb::decode(message)?;
+    let id = MemberId(Some(member).filter(|id| *id != 0).ok_or(ConvertError::Unsupported("no member ID"))?);
+    if kind == ConfChange::REMOVE {
+        return Ok(MemberChange::Remove(id));
     }
-    let json: MemberJson = serde_json::from_slice(bytes(message, 4)?)?;
+    let json: MemberJson = serde_json::from_slice(&context)?;
     match kind {
-        0 if json.is_promote => Ok(MemberChange::Promote(MemberId(id))),
-        0 | 3 => Ok(MemberChange::Add(Member { id: MemberId(id), is_learner: kind == 3, ..json.into() })),
-        2 => Ok(MemberChange::Update { id: MemberId(id), peer_urls: json.peer_urls.unwrap_or_default() }),
+        ConfChange::ADD_VOTER if json.is_promote => Ok(MemberChange::Promote(id)),
+        ConfChange::ADD_VOTER => Ok(MemberChange::Add(Member { id, is_learner: false, ..json.into() })),
+        ConfChange::ADD_LEARNER => Ok(MemberChange::Add(Member { id, is_learner: true, ..json.into() })),
+        ConfChange::UPDATE => Ok(MemberChange::Update { id, peer_urls: json.peer_urls.unwrap_or_default() }),
         _ => Err(ConvertError::UnknownType(kind)),
     }
 }
 
-/// Returns the request of the v2 API in `payload`, if there is one.
-///
-/// Field 2 is either the nested v2 request of an `InternalRaftRequest`, or the method of a bare v2 request.
-pub(super) fn v2_request(payload: &[u8]) -> Option<&[u8]> {
-    let field = bytes(payload, 2).ok().filter(|field| !field.is_empty())?;
-    Some(if field.iter().all(u8::is_ascii_uppercase) { payload } else { field })
+/// Returns the encoded request of the v2 API in `payload`, if there is one. Any other payload is not copied.
+pub(super) fn v2_request(payload: &[u8]) -> Option<Bytes> {
+    let field = Some(V2Probe::decode(payload).ok()?.method_or_request).filter(|field| !field.is_empty())?;
+    Some(if field.iter().all(u8::is_ascii_uppercase) { Bytes::copy_from_slice(payload) } else { field })
 }
 
 /// Converts a v2 request. etcd 3.5 uses them to register a member's attributes and the cluster version.
-fn v2_effect(request: &[u8]) -> Result<Effect, ConvertError> {
-    let (method, path) = (bytes(request, 2)?, text(bytes(request, 3)?)?);
+fn v2_effect(request: Bytes) -> Result<Effect, ConvertError> {
+    let V2Request { method, path, value } = V2Request::decode(request)?;
+    let path = text(&path)?;
     let member = path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
-    match (method, member.and_then(|hex| u64::from_str_radix(hex, 16).ok())) {
+    match (&method[..], member.and_then(|hex| u64::from_str_radix(hex, 16).ok())) {
         (b"QGET" | b"SYNC", _) => Ok(Effect::None),
         (b"PUT", _) if path == "/0/version" => Ok(Effect::None),
         (b"PUT", Some(id)) => {
-            let Member { name, client_urls, .. } =
-                serde_json::from_slice::<MemberJson>(bytes(request, 4)?)?.into();
+            let Member { name, client_urls, id: _, peer_urls: _, is_learner: _ } =
+                serde_json::from_slice::<MemberJson>(&value)?.into();
             Ok(registration(MemberId(id), name, client_urls))
         }
         _ => Ok(Effect::V2Write),
@@ -184,60 +190,81 @@ fn registration(id: MemberId, name: String, client_urls: Vec<String>) -> Effect 
     }
 }
 
-/// Converts an `InternalRaftRequest`. The numbers are those of its fields in etcd's `raft_internal.proto`.
-fn request_effect(message: &[u8], limits: ApplyLimits) -> Result<Effect, ConvertError> {
-    let (number, body) = request_body(message)?;
-    let header = bytes(message, HEADER_FIELD)?;
-    let user = match text(bytes(header, 2)?)? {
+/// Converts an `InternalRaftRequest`.
+fn request_effect(message: &Bytes, limits: ApplyLimits) -> Result<Effect, ConvertError> {
+    let (RequestHeader { user, auth_revision }, request) = decode_request(message)?;
+    let user = match text(&user)? {
         "" => Principal::Anonymous,
-        name => Principal::User(name, integer(header, 3)?),
+        name => Principal::User(name, auth_revision),
     };
+    let auth = |request| (user, Write::Auth(request));
     let password_hash;
     // etcd authorizes compactions, grants, alarms and checkpoints before it proposes them, or not at all. They
     // take effect for any user in their header, so they must not be authorized again.
-    let (principal, write) = match number {
-        4 => (user, Write::Put(hot::decode_put(body)?)),
-        5 => (user, Write::DeleteRange(hot::decode_delete_range(body)?)),
-        6 => (user, Write::Txn(hot::decode_txn(body, usize::MAX)?)),
-        7 => (Principal::Member, Write::Compact(hot::decode_compact(body)?)),
-        8 => {
+    let (principal, write) = match &request {
+        Request::Put(body) => (user, Write::Put(hot::decode_put(body)?)),
+        Request::DeleteRange(body) => (user, Write::DeleteRange(hot::decode_delete_range(body)?)),
+        Request::Txn(body) => (user, Write::Txn(hot::decode_txn(body, usize::MAX)?)),
+        Request::Compaction(body) => (Principal::Member, Write::Compact(hot::decode_compact(body)?)),
+        Request::LeaseGrant(body) => {
             let (id, ttl) = lease::decode_grant(body)?;
             (
                 Principal::Member,
                 Write::LeaseGrant(LeaseGrant { id, ttl: ttl.max(limits.lease_ttl_min_seconds) }),
             )
         }
-        9 => (user, Write::LeaseRevoke(lease::decode_revoke(body)?)),
-        10 => match maintenance::decode_alarm(body) {
+        Request::LeaseRevoke(body) => (user, Write::LeaseRevoke(lease::decode_revoke(body)?)),
+        Request::Alarm(body) => match maintenance::decode_alarm(body) {
             Ok(alarm) if alarm.action != AlarmAction::Get => (Principal::Member, Write::Alarm(alarm)),
             // An unknown action does nothing in etcd, and neither does an alarm of an unknown type.
-            _ => return Ok(Effect::None),
+            Ok(_) | Err(_) => return Ok(Effect::None),
         },
-        11 => {
-            let checkpoints = bytes_list(body, 1)?.into_iter().map(lease_checkpoint);
-            (Principal::Member, Write::LeaseCheckpoint(checkpoints.collect::<Result<_, _>>()?))
+        Request::LeaseCheckpoint(etcdserverpb::LeaseCheckpointRequest { checkpoints }) => {
+            (Principal::Member, Write::LeaseCheckpoint(checkpoints.iter().map(lease_checkpoint).collect()))
         }
-        1100 if integer(bytes(body, 3)?, 1)? != 0 => {
-            (user, Write::Auth(AuthRequest::UserAdd(bytes(body, 1)?, &[], true)))
+        Request::AuthEnable(_) => auth(AuthRequest::Enable),
+        Request::AuthDisable(_) => auth(AuthRequest::Disable),
+        Request::UserAdd(UserAdd { name, password, options, hash }) => {
+            let authpb::UserAddOptions { no_password } = *options;
+            password_hash = if no_password { Vec::new() } else { decode_password_hash(password, hash)? };
+            auth(AuthRequest::UserAdd(name, &password_hash, no_password))
         }
-        1100 => {
-            password_hash = decode_password_hash(body, 4)?;
-            (user, Write::Auth(AuthRequest::UserAdd(bytes(body, 1)?, &password_hash, false)))
+        Request::UserChangePassword(PasswordChange { name, password, hash }) => {
+            password_hash = decode_password_hash(password, hash)?;
+            auth(AuthRequest::UserChangePassword(name, &password_hash))
         }
-        1103 => {
-            password_hash = decode_password_hash(body, 3)?;
-            (user, Write::Auth(AuthRequest::UserChangePassword(bytes(body, 1)?, &password_hash)))
+        Request::UserDelete(Named { name }) => auth(AuthRequest::UserDelete(name)),
+        Request::UserGrantRole(UserRole { user, role }) => auth(AuthRequest::UserGrantRole(user, role)),
+        Request::UserRevokeRole(UserRole { user, role }) => auth(AuthRequest::UserRevokeRole(user, role)),
+        Request::RoleAdd(Named { name }) => auth(AuthRequest::RoleAdd(name)),
+        Request::RoleDelete(Named { name }) => auth(AuthRequest::RoleDelete(name)),
+        Request::RoleGrant(RoleGrant { role, permission }) => {
+            auth(AuthRequest::RoleGrant(role, permission.as_ref().map(convert_permission).transpose()?))
+        }
+        Request::RoleRevoke(RoleRevoke { role, key, range_end }) => {
+            auth(AuthRequest::RoleRevoke(role, key, range_end))
         }
         // These are reads, logins, and etcd's own cluster version.
-        3 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300 => return Ok(Effect::None),
-        1301 => {
-            let attributes = bytes(body, 2)?;
-            let urls = bytes_list(attributes, 2)?.into_iter().map(|url| text(url).map(String::from));
-            let name = text(bytes(attributes, 1)?)?.to_owned();
-            return Ok(registration(MemberId(integer(body, 1)?), name, urls.collect::<Result<_, _>>()?));
+        Request::Range(_)
+        | Request::Authenticate(_)
+        | Request::AuthStatus(_)
+        | Request::UserGet(_)
+        | Request::UserList(_)
+        | Request::RoleList(_)
+        | Request::RoleGet(_)
+        | Request::ClusterVersionSet(_) => return Ok(Effect::None),
+        Request::MemberAttributesSet(MemberAttributesSet { member, attributes }) => {
+            let MemberAttributes { name, client_urls } = attributes;
+            let urls = client_urls.iter().map(|url| text(url).map(String::from));
+            return Ok(registration(
+                MemberId(*member),
+                text(name)?.to_owned(),
+                urls.collect::<Result<_, _>>()?,
+            ));
         }
-        1302 => return Ok(Effect::Downgrade(integer(body, 1)? != 0)),
-        _ => (user, Write::Auth(auth_request(number, body)?)),
+        Request::DowngradeInfoSet(DowngradeInfoSet { is_enabled }) => {
+            return Ok(Effect::Downgrade(*is_enabled));
+        }
     };
     let mut encoded = Vec::new();
     // No client of this process waits for the result, so the request ID does not matter.
@@ -245,51 +272,42 @@ fn request_effect(message: &[u8], limits: ApplyLimits) -> Result<Effect, Convert
     Ok(Effect::Command(encoded))
 }
 
-/// Returns the number and the contents of the field that holds the request itself.
-fn request_body(message: &[u8]) -> Result<(i32, &[u8]), ConvertError> {
+/// Decodes an `InternalRaftRequest` without copying its keys and values.
+///
+/// The first field other than the ID and the header is the request. `prost` skips a field that it does not know, so the
+/// message is decoded up to the end of that field first. If that gives no request, its type is unknown.
+fn decode_request(message: &Bytes) -> Result<(RequestHeader, Request), ConvertError> {
     let mut fields = Fields::new(message, "InternalRaftRequest");
     while let Some(tag) = fields.next_tag()? {
-        if tag.number != ID_FIELD && tag.number != HEADER_FIELD {
-            return Ok((tag.number, fields.bytes(tag, "request")?));
-        }
         fields.skip(tag)?;
+        if !InternalRaftRequest::ENVELOPE_FIELDS.contains(&tag.number) {
+            let end = message.len() - fields.remaining();
+            let mut decoded = InternalRaftRequest::decode(message.slice(..end))?;
+            let request = decoded.request.take().ok_or(ConvertError::UnknownType(tag.number as u64))?;
+            decoded.merge(message.slice(end..))?;
+            return Ok((decoded.header, request));
+        }
     }
     Err(ConvertError::Unsupported("no request"))
 }
 
-/// Converts a request of the Auth service that changes state and has no password.
-fn auth_request(number: i32, body: &[u8]) -> Result<AuthRequest<'_>, ConvertError> {
-    let field = |number| bytes(body, number);
-    Ok(match number {
-        1000 => AuthRequest::Enable,
-        1011 => AuthRequest::Disable,
-        1101 => AuthRequest::UserDelete(field(1)?),
-        1104 => AuthRequest::UserGrantRole(field(1)?, field(2)?),
-        1105 => AuthRequest::UserRevokeRole(field(1)?, field(2)?),
-        1200 => AuthRequest::RoleAdd(field(1)?),
-        1201 => AuthRequest::RoleDelete(field(1)?),
-        1203 => AuthRequest::RoleGrant(field(1)?, bytes_list(body, 2)?.pop().map(permission).transpose()?),
-        1204 => AuthRequest::RoleRevoke(field(1)?, field(2)?, field(3)?),
-        _ => return Err(ConvertError::UnknownType(number as u64)),
-    })
-}
-
-fn permission(message: &[u8]) -> Result<Permission, ConvertError> {
-    let access = u8::try_from(integer(message, 1)?).ok().and_then(Access::from_number);
+fn convert_permission(permission: &authpb::Permission) -> Result<Permission, ConvertError> {
+    let authpb::Permission { perm_type, key, range_end } = permission;
+    let access = u8::try_from(*perm_type).ok().and_then(Access::from_number);
     let access = access.ok_or(ConvertError::Unsupported("a permission of an unknown type"))?;
-    Ok(Permission { access, key: bytes(message, 2)?.to_vec(), range_end: bytes(message, 3)?.to_vec() })
+    Ok(Permission { access, key: key.to_vec(), range_end: range_end.to_vec() })
 }
 
-/// Returns the bcrypt hash in the field `number`. Field 2 is the plain password, which etcd has cleared.
-fn decode_password_hash(body: &[u8], number: i32) -> Result<Vec<u8>, ConvertError> {
-    let encoded = bytes(body, number)?;
-    let is_plain = encoded.is_empty() && !bytes(body, 2)?.is_empty();
+/// Returns the bcrypt hash whose base64 form is `encoded`. `password` is the plain password, which etcd has cleared.
+fn decode_password_hash(password: &[u8], encoded: &[u8]) -> Result<Vec<u8>, ConvertError> {
+    let is_plain = encoded.is_empty() && !password.is_empty();
     let hash = BASE64_STANDARD.decode(encoded).ok().filter(|_| !is_plain);
     hash.ok_or(ConvertError::Unsupported("a password without a valid hash"))
 }
 
-fn lease_checkpoint(message: &[u8]) -> Result<LeaseCheckpoint, Malformed> {
-    Ok(LeaseCheckpoint { id: LeaseId(integer(message, 1)? as i64), remaining: integer(message, 2)? as i64 })
+fn lease_checkpoint(checkpoint: &etcdserverpb::LeaseCheckpoint) -> LeaseCheckpoint {
+    let etcdserverpb::LeaseCheckpoint { id, remaining_ttl } = *checkpoint;
+    LeaseCheckpoint { id: LeaseId(id), remaining: remaining_ttl }
 }
 
 fn text(field: &[u8]) -> Result<&str, ConvertError> {

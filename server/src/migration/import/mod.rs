@@ -16,7 +16,6 @@
 mod ambiguity;
 mod entry;
 mod error;
-mod fields;
 mod pinned;
 mod prepare;
 mod preview;

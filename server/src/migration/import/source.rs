@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use engine::checkpoint_meta::IndexedConfState;
 use engine::membership::{ClusterAttributes, Founding, MemberChange, MemberRow};
 use engine::types::Member;
+use net::pb;
 use raft::{ConfState, MemberId};
 use recovery::snapshot_file::read::{self, Database};
 use recovery::snapshot_file::restore::{RestorePlan, import_founding};
@@ -22,11 +23,11 @@ use super::entry::{
     ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, effect_of, membership_change, v2_request,
 };
 use super::error::ImportError;
-use super::fields::{bytes, integer};
 use super::pinned::PinnedPages;
 use super::wal::{EtcdEntry, EtcdLog, NUMBER_MAX, ResumePoint, SnapshotRecord, WalPosition, segment_number};
 use crate::datadir::{DataDirError, ETCD_DATABASE, ETCD_WAL, GUARD, etcd_segments, list};
 use crate::migration::handover::Paths;
+use crate::migration::messages::{ConfChange, RaftSnapshot, SnapFile};
 
 /// The newest storage version of etcd whose files are understood.
 const STORAGE_VERSION_MAX: [u64; 2] = [3, 7];
@@ -543,8 +544,9 @@ fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<
             .filter(move |entry| entry.kind == MEMBERSHIP_CHANGE && indexes.contains(&entry.id.index))
     };
     // A change that names a member of which the database has no trace was rejected.
-    let has_changed =
-        changes().any(|entry| integer(&entry.data, 3).is_ok_and(|id| stored.has_listed(MemberId(id))));
+    let has_changed = changes().any(|entry| {
+        pb::decode(&entry.data).is_ok_and(|change: ConfChange| stored.has_listed(MemberId(change.member)))
+    });
     // etcd 3.5 rewrites the row while it replays its log. If it is killed then, the row can lack a promotion
     // that the bucket has.
     let lacks_promotion = |conf_state: &ConfState| {
@@ -634,11 +636,12 @@ fn check_v2_snapshot(snap: &Path, log: &EtcdLog) -> Result<u64, ImportError> {
 }
 
 fn decode_v2_store(file: &[u8]) -> Option<Value> {
-    let snapshot = bytes(file, 2).ok()?;
-    if integer(file, 1).ok()? != u64::from(crc32c::crc32c(snapshot)) {
+    let SnapFile { checksum, snapshot } = pb::decode(file).ok()?;
+    if checksum != crc32c::crc32c(&snapshot) {
         return None;
     }
-    match bytes(snapshot, 1).ok()? {
+    let RaftSnapshot { v2_store, position: _ } = prost::Message::decode(snapshot).ok()?;
+    match &v2_store[..] {
         [] => Some(Value::Null),
         json => serde_json::from_slice(json).ok(),
     }

@@ -28,7 +28,7 @@ pub(super) const LIMITS: ApplyLimits =
 pub(super) const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 /// Encodes a protobuf message from its integer fields and its other fields.
-pub(super) fn message(integers: &[(u32, u64)], others: &[(u32, &[u8])]) -> Vec<u8> {
+pub(in crate::migration) fn message(integers: &[(u32, u64)], others: &[(u32, &[u8])]) -> Vec<u8> {
     let mut out = Vec::new();
     integers.iter().for_each(|&(number, value)| put_varint_field(&mut out, number, value));
     for &(number, value) in others {
@@ -237,19 +237,23 @@ proptest! {
         let _ = read(&[&Segment::new().bytes[..], &data].concat(), true);
         let _ = read(&Segment::new().puts(1..=1, 1).record(kind, &data).bytes, true);
         for data in [request(number, &data), data] {
-            let _ = Effect::of(&EtcdEntry { kind: kind % 2, data, ..EtcdEntry::default() }, LIMITS);
+            let _ = Effect::of(&EtcdEntry { kind: kind % 2, data: data.into(), ..EtcdEntry::default() }, LIMITS);
         }
     }
 }
 
 fn effect(kind: u64, data: Vec<u8>) -> Effect {
-    Effect::of(&EtcdEntry { kind, data, ..EtcdEntry::default() }, LIMITS).unwrap()
+    Effect::of(&EtcdEntry { kind, data: data.into(), ..EtcdEntry::default() }, LIMITS).unwrap()
 }
 
 /// Converts the entry of etcd with the given `kind` and `data`.
 pub(in crate::migration) fn import_entry(kind: u64, data: Vec<u8>) -> kontiki_wal::Entry {
-    let entry =
-        EtcdEntry { id: EntryId { index: 1, term: 1 }, kind, data: data.clone(), ..EtcdEntry::default() };
+    let entry = EtcdEntry {
+        id: EntryId { index: 1, term: 1 },
+        kind,
+        data: data.clone().into(),
+        ..EtcdEntry::default()
+    };
     effect(kind, data).into_entry(&entry, LIMITS)
 }
 
@@ -273,6 +277,20 @@ fn request_keeps_its_user_only_if_etcd_authorizes_it_when_applying() {
     for number in [3, 10, 1012, 1013, 1102, 1106, 1107, 1202, 1300] {
         assert!(matches!(effect(0, request(number, &[])), Effect::None), "{number}");
     }
+}
+
+#[test]
+fn unknown_request_is_refused_and_not_skipped() {
+    let error = |data: Vec<u8>| {
+        let entry = EtcdEntry { data: data.into(), ..EtcdEntry::default() };
+        Effect::of(&entry, LIMITS).err().expect("the entry must be refused").to_string()
+    };
+    for number in [12, 99, 1001, 1108, 1205, 1303, 9900] {
+        let expected = format!("it has the unknown type {number}");
+        assert_eq!(error(request(number, b"")), expected);
+        assert_eq!(error(message(&[(1, 5)], &[(number, b""), (1011, b"")])), expected);
+    }
+    assert_eq!(error(message(&[(1, 5)], &[(100, b"")])), "it has no request");
 }
 
 #[test]

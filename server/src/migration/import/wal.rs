@@ -12,12 +12,14 @@
 
 use std::path::Path;
 
+use bytes::Bytes;
+use net::pb;
 use net::pb::wire::{Fields, Malformed};
 use raft::{ConfState, MemberId};
 use serde::{Deserialize, Serialize};
 use storage::wal::{EntryId, HardState, Identity};
 
-use super::fields::{bytes, integer, integer_list};
+use crate::migration::messages::{Configuration, EntryView, RaftState, RecordView, WalMetadata, WalSnapshot};
 
 pub(in crate::migration) const METADATA: u64 = 1;
 pub(in crate::migration) const ENTRY: u64 = 2;
@@ -79,7 +81,7 @@ pub(super) struct EtcdEntry {
     pub position: WalPosition,
     /// 0 for a request, and 1 for a membership change.
     pub kind: u64,
-    pub data: Vec<u8>,
+    pub data: Bytes,
 }
 
 /// The record of a Raft snapshot that the member took or received. Its position is always committed.
@@ -120,8 +122,8 @@ struct Record<'a> {
 impl<'a> Record<'a> {
     /// Decodes a record without verifying its checksum.
     fn decode(message: &'a [u8]) -> Option<Record<'a>> {
-        let (kind, data) = (integer(message, 1).ok()?, bytes(message, 3).ok()?);
-        let checksum = u32::try_from(integer(message, 2).ok()?).ok()?;
+        let RecordView { kind, checksum, data } = RecordView::decode(message).ok()?;
+        let checksum = u32::try_from(checksum).ok()?;
         (kind != 0).then_some(Record { kind, checksum, data })
     }
 
@@ -251,7 +253,7 @@ impl EtcdLog {
     /// Frees the payloads of the entries up to `index`.
     pub(super) fn forget_data_through(&mut self, index: u64) {
         let count = self.entries.partition_point(|entry| entry.id.index <= index);
-        self.entries[..count].iter_mut().for_each(|entry| entry.data = Vec::new());
+        self.entries[..count].iter_mut().for_each(|entry| entry.data = Bytes::new());
     }
 
     /// Returns the term of the entry at `index`, if the log has that entry.
@@ -286,7 +288,8 @@ impl EtcdLog {
             has_entry |= record.kind == ENTRY;
             // The commit index can reveal an entry whose own record is unrecognizable.
             let ends_entries = record.kind == STATE
-                && (has_entry || integer(record.data, 3).is_ok_and(|commit| commit > last_index));
+                && (has_entry
+                    || pb::decode(record.data).is_ok_and(|state: RaftState| state.commit > last_index));
             if ends_entries
                 && Record::decode_frame(&tail[offset..])
                     .is_some_and(|(next, _)| next.continues(record.checksum))
@@ -313,42 +316,46 @@ impl EtcdLog {
     ) -> Result<(), Malformed> {
         let invalid = || Malformed::Generated("invalid record".into());
         let position = WalPosition { segment, offset, checksum };
-        let bounded = |number| {
-            integer(data, number)
-                .and_then(|value| if value <= NUMBER_MAX { Ok(value) } else { Err(invalid()) })
-        };
+        let bounded = |value| if value <= NUMBER_MAX { Ok(value) } else { Err(invalid()) };
         match kind {
             CHECKSUM => {}
             METADATA => {
-                let identity = Identity { member: MemberId(integer(data, 1)?), cluster: integer(data, 2)? };
+                let WalMetadata { member, cluster } = pb::decode(data)?;
+                let identity = Identity { member: MemberId(member), cluster };
                 if identity.member == MemberId(0) || *self.identity.get_or_insert(identity) != identity {
                     return Err(invalid());
                 }
             }
             STATE => {
-                let vote = Some(integer(data, 2)?).filter(|vote| *vote != 0);
+                let RaftState { term, vote, commit } = pb::decode(data)?;
+                let vote = Some(vote).filter(|vote| *vote != 0);
                 self.hard_state =
-                    HardState { term: bounded(1)?, vote: vote.map(MemberId), commit: bounded(3)? };
+                    HardState { term: bounded(term)?, vote: vote.map(MemberId), commit: bounded(commit)? };
             }
             ENTRY => {
-                let id = EntryId { term: bounded(2)?, index: bounded(3)? };
-                let (kind, payload) = (integer(data, 1)?, bytes(data, 4)?);
+                let EntryView { kind, term, index, data: payload } = EntryView::decode(data)?;
+                let id = EntryId { term: bounded(term)?, index: bounded(index)? };
                 self.truncate_from(id.index);
                 // The indexes jump after a snapshot from the leader, which replaces all earlier entries.
                 if self.entries.last().is_some_and(|last| last.id.index + 1 != id.index) {
                     self.entries.clear();
                 }
-                let data = if keeps_data(id.index, kind, payload) { payload.to_vec() } else { Vec::new() };
+                let data = if keeps_data(id.index, kind, payload) {
+                    Bytes::copy_from_slice(payload)
+                } else {
+                    Bytes::new()
+                };
                 self.entries.push(EtcdEntry { id, position, kind, data });
             }
             SNAPSHOT => {
-                let id = EntryId { index: bounded(1)?, term: bounded(2)? };
-                let ids =
-                    |number| integer_list(bytes(data, 3)?, number).map(|ids| ids.into_iter().map(MemberId));
+                let WalSnapshot { index, term, configuration: Configuration { voters, learners } } =
+                    pb::decode(data)?;
+                let id = EntryId { index: bounded(index)?, term: bounded(term)? };
+                let ids = |ids: Vec<u64>| ids.into_iter().map(MemberId);
                 self.snapshots.push(SnapshotRecord {
                     id,
                     position,
-                    conf_state: ConfState::new(ids(1)?, ids(2)?),
+                    conf_state: ConfState::new(ids(voters), ids(learners)),
                 });
                 // Entries that conflict with a committed position can never be committed themselves.
                 if self.term_at(id.index).is_some_and(|term| term != id.term) {

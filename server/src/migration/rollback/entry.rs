@@ -1,8 +1,15 @@
 //! Converts an entry of Kontiki's Raft log into etcd's entry with the same effect. It is the inverse of the
-//! conversion in `import::entry`, and the field numbers are those of etcd's `raft_internal.proto` and `rpc.proto`.
+//! conversion in `import::entry`.
+//!
+//! Every request is destructured in full, and every message is built in full. A new field on either side is therefore a
+//! compile error here, and cannot be lost on the way back to etcd.
+
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use engine::auth::permission::Permission;
 use engine::auth::{AuthRequest, Principal};
 use engine::command::{self, Command};
 use engine::membership::MemberChange;
@@ -11,8 +18,11 @@ use engine::types::Member;
 use recovery::offline::rollback::Action;
 use serde_json::json;
 
-use super::message::Message;
 use crate::migration::import::{MEMBERSHIP_CHANGE, REQUEST};
+use crate::migration::messages::{
+    self, ConfChange, InternalRaftRequest, MemberAttributes, MemberAttributesSet, Named, PasswordChange,
+    Request, RequestHeader, UserRole,
+};
 
 /// The caller of a request that etcd must not reject. The user exists and has every permission while
 /// authentication is enabled, and this auth revision is never out of date.
@@ -24,7 +34,7 @@ pub(super) fn encode(action: &Action) -> (u64, Vec<u8>) {
         Action::None => (REQUEST, Vec::new()),
         Action::Command(encoded) => {
             let command = command::decode(encoded).expect("the engine has decoded this command");
-            (REQUEST, command_request(&command).unwrap_or_default().0)
+            (REQUEST, command_request(&command).unwrap_or_default())
         }
         Action::Membership(change, member) => membership_entry(change, member),
     }
@@ -37,149 +47,201 @@ fn membership_entry(change: &MemberChange, member: &Member) -> (u64, Vec<u8>) {
         "id": id.0, "peerURLs": peer_urls, "isLearner": is_learner, "name": name, "clientURLs": client_urls,
     });
     let kind = match change {
-        MemberChange::Add(_) if *is_learner => 3,
-        MemberChange::Add(_) => 0,
+        MemberChange::Add(_) if *is_learner => ConfChange::ADD_LEARNER,
+        MemberChange::Add(_) => ConfChange::ADD_VOTER,
         MemberChange::Promote(_) => {
             context["isPromote"] = true.into();
-            0
+            ConfChange::ADD_VOTER
         }
-        MemberChange::Remove(_) => 1,
-        MemberChange::Update { .. } => 2,
-        MemberChange::Register { .. } => {
-            let attributes = Message::new().bytes(1, name).list(2, client_urls);
-            let registration = Message::new().integer(1, id.0).bytes(2, attributes);
-            return (REQUEST, request(Principal::Anonymous, 1301, registration).0);
+        MemberChange::Remove(_) => ConfChange::REMOVE,
+        MemberChange::Update { id: _, peer_urls: _ } => ConfChange::UPDATE,
+        MemberChange::Register { id: _, name: _, client_urls: _ } => {
+            let attributes =
+                MemberAttributes { name: copy(name), client_urls: client_urls.iter().map(copy).collect() };
+            let registration = Request::MemberAttributesSet(MemberAttributesSet { member: id.0, attributes });
+            return (REQUEST, request(Principal::Anonymous, registration));
         }
-        MemberChange::SetCluster { .. } => return (REQUEST, Vec::new()),
+        // etcd has no founding, and its cluster version is unrelated to Kontiki's.
+        MemberChange::SetCluster { proposer: _, attributes: _ } => return (REQUEST, Vec::new()),
     };
-    (MEMBERSHIP_CHANGE, Message::new().integer(2, kind).integer(3, id.0).bytes(4, context.to_string()).0)
+    (
+        MEMBERSHIP_CHANGE,
+        ConfChange { kind, member: id.0, context: context.to_string().into() }.encode_to_vec(),
+    )
 }
 
-/// Encodes an `InternalRaftRequest` whose field `number` is `body`. Its ID is zero, because no client waits for it.
-fn request(principal: Principal<'_>, number: u32, body: Message) -> Message {
+/// Encodes an `InternalRaftRequest`. Its ID is zero, because no client waits for it.
+fn request(principal: Principal<'_>, body: Request) -> Vec<u8> {
     let header = match principal {
-        Principal::Anonymous => Message::new(),
-        Principal::User(name, revision) => Message::new().bytes(2, name).integer(3, revision),
-        Principal::Member => return request(ROOT, number, body),
+        Principal::Anonymous => RequestHeader::default(),
+        Principal::User(name, auth_revision) => RequestHeader { user: copy(name), auth_revision },
+        Principal::Member => return request(ROOT, body),
     };
-    Message::new().bytes(number, body).bytes(100, header)
+    InternalRaftRequest { header, request: Some(body) }.encode_to_vec()
 }
 
-/// Returns the request for `command`, or `None` if the command only reads.
-fn command_request(command: &Command<'_>) -> Option<Message> {
-    let (caller, new) = (command.principal, Message::new);
-    Some(match &command.write {
-        Write::Put(body) => request(caller, 4, put(body)),
-        Write::DeleteRange(body) => request(caller, 5, delete_range(body)),
-        Write::Txn(body) => request(caller, 6, txn(body, outer_op)),
-        Write::LeaseRevoke(id) => request(caller, 9, new().integer(1, id.0)),
+/// Returns the encoded request for `command`, or `None` if the command only reads.
+fn command_request(command: &Command<'_>) -> Option<Vec<u8>> {
+    let Command { id: _, principal: caller, ref write } = *command;
+    Some(match *write {
+        Write::Put(body) => request(caller, Request::Put(encoded(put(body)))),
+        Write::DeleteRange(body) => request(caller, Request::DeleteRange(encoded(delete_range(body)))),
+        Write::Txn(ref body) => request(caller, Request::Txn(encoded(txn(body, outer_op)))),
+        Write::LeaseRevoke(id) => {
+            request(caller, Request::LeaseRevoke(encoded(pb::LeaseRevokeRequest { id: id.0 })))
+        }
         // The engine has authorized the other requests.
-        Write::Compact(body) => request(ROOT, 7, new().integer(1, body.revision).integer(2, body.physical)),
-        Write::LeaseGrant(grant) => request(ROOT, 8, new().integer(1, grant.ttl).integer(2, grant.id.0)),
-        Write::Alarm(alarm) => {
-            let body = new().integer(1, alarm.action as u8).integer(2, alarm.member.0);
-            request(ROOT, 10, body.integer(3, alarm.kind as u8))
+        Write::Compact(Compact { revision, physical }) => {
+            request(ROOT, Request::Compaction(encoded(pb::CompactionRequest { revision, physical })))
         }
-        Write::LeaseCheckpoint(checkpoints) => {
-            let items = checkpoints.iter().map(|item| new().integer(1, item.id.0).integer(2, item.remaining));
-            request(ROOT, 11, new().list(1, items))
+        Write::LeaseGrant(LeaseGrant { id, ttl }) => {
+            request(ROOT, Request::LeaseGrant(encoded(pb::LeaseGrantRequest { ttl, id: id.0 })))
         }
-        Write::Auth(body) => auth_request(body).map(|(number, body)| request(ROOT, number, body))?,
+        Write::Alarm(Alarm { action, member, kind }) => {
+            let body = pb::AlarmRequest { action: action as i32, member_id: member.0, alarm: kind as i32 };
+            request(ROOT, Request::Alarm(encoded(body)))
+        }
+        Write::LeaseCheckpoint(ref checkpoints) => {
+            let checkpoints = checkpoints
+                .iter()
+                .map(|&LeaseCheckpoint { id, remaining }| pb::LeaseCheckpoint {
+                    id: id.0,
+                    remaining_ttl: remaining,
+                })
+                .collect();
+            request(ROOT, Request::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints }))
+        }
+        Write::Auth(ref body) => request(ROOT, auth_request(body)?),
     })
 }
 
-fn auth_request(request: &AuthRequest<'_>) -> Option<(u32, Message)> {
+fn auth_request(request: &AuthRequest<'_>) -> Option<Request> {
     use AuthRequest::*;
-    let named = |name: &[u8]| Message::new().bytes(1, name);
-    Some(match request {
-        Enable => (1000, Message::new()),
-        Disable => (1011, Message::new()),
-        UserAdd(name, hash, has_no_password) => {
-            let options = Message::new().integer(1, *has_no_password);
-            (1100, named(name).bytes(3, options).bytes(4, BASE64_STANDARD.encode(hash)))
+    let base64 = |hash: &[u8]| Bytes::from(BASE64_STANDARD.encode(hash));
+    Some(match *request {
+        Enable => Request::AuthEnable(encoded(pb::AuthEnableRequest {})),
+        Disable => Request::AuthDisable(encoded(pb::AuthDisableRequest {})),
+        UserAdd(name, hash, no_password) => Request::UserAdd(messages::UserAdd {
+            name: copy(name),
+            password: Bytes::new(),
+            options: authpb::UserAddOptions { no_password },
+            hash: base64(hash),
+        }),
+        UserDelete(name) => Request::UserDelete(Named { name: copy(name) }),
+        UserChangePassword(name, hash) => Request::UserChangePassword(PasswordChange {
+            name: copy(name),
+            password: Bytes::new(),
+            hash: base64(hash),
+        }),
+        UserGrantRole(user, role) => Request::UserGrantRole(UserRole { user: copy(user), role: copy(role) }),
+        UserRevokeRole(user, role) => {
+            Request::UserRevokeRole(UserRole { user: copy(user), role: copy(role) })
         }
-        UserDelete(name) => (1101, named(name)),
-        UserChangePassword(name, hash) => (1103, named(name).bytes(3, BASE64_STANDARD.encode(hash))),
-        UserGrantRole(name, role) => (1104, named(name).bytes(2, role)),
-        UserRevokeRole(name, role) => (1105, named(name).bytes(2, role)),
-        RoleAdd(name) => (1200, named(name)),
-        RoleDelete(name) => (1201, named(name)),
-        RoleGrant(name, permission) => {
-            let permission = permission.iter().map(|permission| {
-                let message = Message::new().integer(1, permission.access as u8);
-                message.optional_bytes(2, &permission.key).optional_bytes(3, &permission.range_end)
+        RoleAdd(name) => Request::RoleAdd(Named { name: copy(name) }),
+        RoleDelete(name) => Request::RoleDelete(Named { name: copy(name) }),
+        RoleGrant(role, ref permission) => {
+            let permission = permission.as_ref().map(|Permission { access, key, range_end }| {
+                authpb::Permission { perm_type: *access as i32, key: copy(key), range_end: copy(range_end) }
             });
-            (1203, named(name).list(2, permission))
+            Request::RoleGrant(messages::RoleGrant { role: copy(role), permission })
         }
-        RoleRevoke(name, key, range_end) => {
-            (1204, named(name).optional_bytes(2, key).optional_bytes(3, range_end))
-        }
-        Status | Authenticate(..) | UserGet(_) | UserList | RoleGet(_) | RoleList => return None,
+        RoleRevoke(role, key, range_end) => Request::RoleRevoke(messages::RoleRevoke {
+            role: copy(role),
+            key: copy(key),
+            range_end: copy(range_end),
+        }),
+        Status | Authenticate(_, _, _) | UserGet(_) | UserList | RoleGet(_) | RoleList => return None,
     })
 }
 
-fn put(put: &Put<'_>) -> Message {
-    let message = Message::new().bytes(1, put.key).optional_bytes(2, put.value).integer(3, put.lease.0);
-    message.integer(4, put.prev_kv).integer(5, put.ignore_value).integer(6, put.ignore_lease)
+fn put(put: Put<'_>) -> pb::PutRequest {
+    let Put { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
+    pb::PutRequest { key: copy(key), value: copy(value), lease: lease.0, prev_kv, ignore_value, ignore_lease }
 }
 
-fn delete_range(delete: &DeleteRange<'_>) -> Message {
-    let message = Message::new().bytes(1, delete.keys.key).optional_bytes(2, delete.keys.range_end());
-    message.integer(3, delete.prev_kv)
+fn delete_range(DeleteRange { keys, prev_kv }: DeleteRange<'_>) -> pb::DeleteRangeRequest {
+    let (key, range_end) = key_range(keys);
+    pb::DeleteRangeRequest { key, range_end, prev_kv }
 }
 
-fn range(range: &Range<'_>) -> Message {
-    Message::new()
-        .bytes(1, range.keys.key)
-        .optional_bytes(2, range.keys.range_end())
-        .integer(3, range.limit)
-        .integer(4, range.revision)
-        .integer(5, range.order.number())
-        .integer(6, range.target.number())
-        .integer(7, range.serializable)
-        .integer(8, range.keys_only)
-        .integer(9, range.count_only)
-        .integer(10, range.filter.min_mod)
-        .integer(11, range.filter.max_mod)
-        .integer(12, range.filter.min_create)
-        .integer(13, range.filter.max_create)
+fn range(range: Range<'_>) -> pb::RangeRequest {
+    let Range { keys, limit, revision, order, target, serializable, keys_only, count_only, filter } = range;
+    let Filter { min_mod, max_mod, min_create, max_create } = filter;
+    let (key, range_end) = key_range(keys);
+    pb::RangeRequest {
+        key,
+        range_end,
+        limit,
+        revision,
+        sort_order: order.number(),
+        sort_target: target.number(),
+        serializable,
+        keys_only,
+        count_only,
+        min_mod_revision: min_mod,
+        max_mod_revision: max_mod,
+        min_create_revision: min_create,
+        max_create_revision: max_create,
+    }
 }
 
-fn txn(txn: &Txn<'_>, op: fn(&Op<'_>) -> Message) -> Message {
-    let message = Message::new().list(1, txn.compare.iter().map(compare));
-    message.list(2, txn.success.iter().map(op)).list(3, txn.failure.iter().map(op))
+fn txn(txn: &Txn<'_>, op: fn(&Op<'_>) -> pb::RequestOp) -> pb::TxnRequest {
+    let Txn { compare: compares, success, failure } = txn;
+    pb::TxnRequest {
+        compare: compares.iter().map(compare).collect(),
+        success: success.iter().map(op).collect(),
+        failure: failure.iter().map(op).collect(),
+    }
 }
 
-/// Encodes an operation of the outermost transaction.
+/// Converts an operation of the outermost transaction.
 ///
 /// If no client waits for the result, etcd 3.6 drops the reads at this level, and with them the errors that
 /// would have cancelled the transaction (etcd issue 18667). It keeps the reads of a nested transaction.
-fn outer_op(operation: &Op<'_>) -> Message {
+fn outer_op(operation: &Op<'_>) -> pb::RequestOp {
     match operation {
-        Op::Range(_) => Message::new().bytes(4, Message::new().bytes(2, op(operation))),
-        _ => op(operation),
+        Op::Range(_) => op(&Op::Txn(Txn { success: vec![operation.clone()], ..Txn::default() })),
+        Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Unset => op(operation),
     }
 }
 
-fn op(operation: &Op<'_>) -> Message {
-    match operation {
-        Op::Range(body) => Message::new().bytes(1, range(body)),
-        Op::Put(body) => Message::new().bytes(2, put(body)),
-        Op::DeleteRange(body) => Message::new().bytes(3, delete_range(body)),
-        Op::Txn(body) => Message::new().bytes(4, txn(body, op)),
-        Op::Unset => Message::new(),
-    }
-}
-
-fn compare(compare: &Compare<'_>) -> Message {
-    let message = Message::new().integer(1, compare.result.number()).bytes(3, compare.keys.key);
-    let message = match compare.target {
-        CompareTarget::Version(version) => message.integer(4, version),
-        CompareTarget::Create(revision) => message.integer(2, 1).integer(5, revision),
-        CompareTarget::Mod(revision) => message.integer(2, 2).integer(6, revision),
-        CompareTarget::Value(value) => message.integer(2, 3).bytes(7, value),
-        CompareTarget::Lease(id) => message.integer(2, 4).integer(8, id),
-        CompareTarget::Unknown(number) => message.integer(2, number),
+fn op(operation: &Op<'_>) -> pb::RequestOp {
+    let request = match operation {
+        Op::Range(body) => Some(OpRequest::RequestRange(range(*body))),
+        Op::Put(body) => Some(OpRequest::RequestPut(put(*body))),
+        Op::DeleteRange(body) => Some(OpRequest::RequestDeleteRange(delete_range(*body))),
+        Op::Txn(body) => Some(OpRequest::RequestTxn(txn(body, op))),
+        Op::Unset => None,
     };
-    message.optional_bytes(64, compare.keys.range_end())
+    pb::RequestOp { request }
+}
+
+fn compare(compare: &Compare<'_>) -> pb::Compare {
+    let Compare { keys, result, target } = *compare;
+    let (target, target_union) = match target {
+        CompareTarget::Version(version) => (Target::Version as i32, Some(TargetUnion::Version(version))),
+        CompareTarget::Create(revision) => {
+            (Target::Create as i32, Some(TargetUnion::CreateRevision(revision)))
+        }
+        CompareTarget::Mod(revision) => (Target::Mod as i32, Some(TargetUnion::ModRevision(revision))),
+        CompareTarget::Value(value) => (Target::Value as i32, Some(TargetUnion::Value(copy(value)))),
+        CompareTarget::Lease(id) => (Target::Lease as i32, Some(TargetUnion::Lease(id))),
+        CompareTarget::Unknown(number) => (number, None),
+    };
+    let (key, range_end) = key_range(keys);
+    pb::Compare { result: result.number(), target, key, range_end, target_union }
+}
+
+/// Returns the fields `key` and `range_end`. etcd tells an absent range end from an empty one, and `prost` leaves an
+/// empty one out.
+fn key_range(keys: KeyRange<'_>) -> (Bytes, Bytes) {
+    (copy(keys.key), copy(keys.range_end()))
+}
+
+fn encoded(message: impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
+    Bytes::copy_from_slice(bytes.as_ref())
 }

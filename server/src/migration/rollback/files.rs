@@ -1,24 +1,23 @@
 //! Encodes etcd's WAL and its `.snap` file. `import::wal` draws the format of the WAL.
 //!
-//! A `.snap` file is one protobuf message:
-//!
-//! ```text
-//!  1  CRC-32C of field 2
-//!  2  snapshot: 1 the v2 store as JSON, 2 metadata: 1 configuration, 2 index, 3 term
-//! ```
-//! etcd 3.6 needs the file in order to start from a snapshot record, and keeps the members in the v2 store too.
+//! A `.snap` file is one [`SnapFile`]. etcd 3.6 needs the file in order to start from a snapshot record, and
+//! keeps the members in the v2 store too.
 
 use std::io::{self, Write};
 
+use bytes::Bytes;
 use engine::membership::ClusterMembers;
 use raft::{ConfState, MemberId};
 use recovery::offline::rollback::LogTail;
 use serde_json::{Map, Value, json};
-use storage::wal::{EntryId, Identity};
+use storage::wal::{EntryId, HardState, Identity};
 
 use super::entry;
-use super::message::Message;
 use crate::migration::import::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
+use crate::migration::messages::{
+    Configuration, RaftEntry, RaftSnapshot, RaftState, SnapFile, SnapshotPosition, WalMetadata, WalRecord,
+    WalSnapshot,
+};
 
 /// The name of the only segment. etcd starts to read at the last segment whose index is not above its snapshot's.
 pub(super) const SEGMENT_NAME: &str = "0000000000000000-0000000000000000.wal";
@@ -32,25 +31,24 @@ pub(super) fn write_segment(
     tail: &LogTail,
 ) -> io::Result<()> {
     let mut checksum = 0;
-    let mut append = |kind: u64, data: Message| {
-        checksum = crc32c::crc32c_append(checksum, data.as_ref());
-        let record = Message::new().integer(1, kind).integer(2, checksum).optional_bytes(3, data).0;
+    let mut append = |kind: u64, data: Vec<u8>| {
+        checksum = crc32c::crc32c_append(checksum, &data);
+        let record = WalRecord { kind, checksum, data: data.into() }.encode_to_vec();
         let (len, padding) = (record.len() as u64, record.len().wrapping_neg() % 8);
         let word = if padding == 0 { len } else { len | (0x80 | padding as u64) << 56 };
         [&word.to_le_bytes()[..], &record, &[0; 8][..padding]].iter().try_for_each(|part| out.write_all(part))
     };
-    append(CHECKSUM, Message::new())?;
-    append(METADATA, Message::new().integer(1, identity.member.0).integer(2, identity.cluster))?;
-    let position = Message::new().integer(1, applied.index).integer(2, applied.term);
-    append(SNAPSHOT, position.bytes(3, configuration(conf_state)))?;
-    for (id, action) in &tail.entries {
+    append(CHECKSUM, Vec::new())?;
+    let Identity { member, cluster } = identity;
+    append(METADATA, WalMetadata { member: member.0, cluster }.encode_to_vec())?;
+    let EntryId { index, term } = applied;
+    append(SNAPSHOT, WalSnapshot { index, term, configuration: configuration(conf_state) }.encode_to_vec())?;
+    for &(EntryId { index, term }, ref action) in &tail.entries {
         let (kind, payload) = entry::encode(action);
-        let header = Message::new().integer(1, kind).integer(2, id.term).integer(3, id.index);
-        append(ENTRY, header.optional_bytes(4, payload))?;
+        append(ENTRY, RaftEntry { kind, term, index, data: payload.into() }.encode_to_vec())?;
     }
-    let state = tail.hard_state;
-    let vote = state.vote.map_or(0, |member| member.0);
-    append(STATE, Message::new().integer(1, state.term).integer(2, vote).integer(3, state.commit))
+    let HardState { term, vote, commit } = tail.hard_state;
+    append(STATE, RaftState { term, vote: vote.map_or(0, |member| member.0), commit }.encode_to_vec())
 }
 
 /// Returns the name and the contents of the `.snap` file at `applied`. `version` is etcd's cluster version.
@@ -60,18 +58,17 @@ pub(super) fn snap_file(
     members: &ClusterMembers,
     version: &str,
 ) -> (String, Vec<u8>) {
-    let metadata = Message::new().bytes(1, configuration(conf_state));
-    let metadata = metadata.integer(2, applied.index).integer(3, applied.term);
-    let snapshot = Message::new().bytes(1, v2_store(members, version).to_string()).bytes(2, metadata);
-    let file = Message::new().integer(1, crc32c::crc32c(snapshot.as_ref())).bytes(2, snapshot);
-    (format!("{:016x}-{:016x}.snap", applied.term, applied.index), file.0)
+    let EntryId { index, term } = applied;
+    let position = SnapshotPosition { configuration: configuration(conf_state), index, term };
+    let snapshot = RaftSnapshot { v2_store: v2_store(members, version).to_string().into(), position };
+    let snapshot = Bytes::from(snapshot.encode_to_vec());
+    let file = SnapFile { checksum: crc32c::crc32c(&snapshot), snapshot };
+    (format!("{term:016x}-{index:016x}.snap"), file.encode_to_vec())
 }
 
-fn configuration(conf_state: &ConfState) -> Message {
-    let add = |message: Message, number, ids: &[MemberId]| {
-        ids.iter().fold(message, |message, id| message.integer(number, id.0))
-    };
-    add(add(Message::new(), 1, &conf_state.voters), 2, &conf_state.learners)
+fn configuration(ConfState { voters, learners }: &ConfState) -> Configuration {
+    let numbers = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
+    Configuration { voters: numbers(voters), learners: numbers(learners) }
 }
 
 /// Returns a v2 store that holds only the members and the cluster version.
@@ -89,11 +86,11 @@ fn v2_store(members: &ClusterMembers, version: &str) -> Value {
         node["Value"] = value.into();
     };
     insert("0/version".to_owned(), version.to_owned());
-    for member in members.members() {
-        let raft_attributes = json!({ "peerURLs": member.peer_urls, "isLearner": member.is_learner });
-        let attributes = json!({ "name": member.name, "clientURLs": member.client_urls });
-        insert(format!("0/members/{:x}/raftAttributes", member.id), raft_attributes.to_string());
-        insert(format!("0/members/{:x}/attributes", member.id), attributes.to_string());
+    for Member { id, name, peer_urls, client_urls, is_learner } in members.members() {
+        let raft_attributes = json!({ "peerURLs": peer_urls, "isLearner": is_learner });
+        let attributes = json!({ "name": name, "clientURLs": client_urls });
+        insert(format!("0/members/{id:x}/raftAttributes"), raft_attributes.to_string());
+        insert(format!("0/members/{id:x}/attributes"), attributes.to_string());
     }
     members.removed().for_each(|id| insert(format!("0/removed_members/{id:x}"), String::new()));
     json!({ "Root": root, "CurrentVersion": 2 })

@@ -15,7 +15,6 @@
 mod entry;
 mod error;
 mod files;
-mod message;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter};

@@ -14,7 +14,7 @@ use recovery::offline::rollback::Action;
 
 use super::entry::{ROOT, encode};
 use super::{RollbackError, check_quota};
-use crate::migration::import::tests::import_entry;
+use crate::migration::import::tests::{import_entry, message};
 
 fn bytes() -> impl Strategy<Value = &'static [u8]> {
     select(vec![&b""[..], b"\0", b"a", b"\xffkey", &[7; 300]])
@@ -165,8 +165,11 @@ proptest! {
         let (kind, payload) = encode(&Action::Command(encoded.into()));
         let entry = import_entry(kind, payload);
         let imported = command::decode(&entry.data).unwrap();
-        let is_for_keys =
-            matches!(write, Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::LeaseRevoke(_));
+        // A new kind of write must also be added to the strategy `write`.
+        let is_for_keys = match write {
+            Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::LeaseRevoke(_) => true,
+            Write::Compact(_) | Write::Alarm(_) | Write::LeaseGrant(_) | Write::LeaseCheckpoint(_) | Write::Auth(_) => false,
+        };
         if is_for_keys && principal != Principal::Member {
             prop_assert_eq!(imported.principal, principal);
         } else {
@@ -174,6 +177,73 @@ proptest! {
         }
         prop_assert_eq!(imported.write, with_nested_reads(write));
     }
+}
+
+/// The import and the rollback share their definitions, so a round trip alone would not find a wrong field number.
+#[test]
+fn requests_have_etcds_field_numbers() {
+    use AuthRequest::*;
+    let texts = |fields: &[(u32, &[u8])]| message(&[], fields);
+    let integers = |fields: &[(u32, u64)]| message(fields, &[]);
+    // Neither name is valid UTF-8.
+    let (a, b) = (&b"\xffa"[..], &b"\xffb"[..]);
+    let put = Put { key: a, ..Put::default() };
+    let alarm = Alarm { action: AlarmAction::Activate, member: MemberId(5), kind: AlarmKind::Corrupt };
+    let checkpoint = LeaseCheckpoint { id: LeaseId(5), remaining: 6 };
+    let permission = Permission { access: Access::Write, key: b.to_vec(), range_end: Vec::new() };
+    for (write, number, body) in [
+        (Write::Put(put), 4, texts(&[(1, a)])),
+        // An empty range end must be absent.
+        (
+            Write::DeleteRange(DeleteRange { keys: KeyRange::new(a, b""), prev_kv: false }),
+            5,
+            texts(&[(1, a)]),
+        ),
+        (Write::Txn(Txn { failure: vec![Op::Unset], ..Txn::default() }), 6, texts(&[(3, b"")])),
+        (Write::Compact(Compact { revision: 5, physical: true }), 7, integers(&[(1, 5), (2, 1)])),
+        (Write::LeaseGrant(LeaseGrant { id: LeaseId(5), ttl: 6 }), 8, integers(&[(1, 6), (2, 5)])),
+        (Write::LeaseRevoke(LeaseId(5)), 9, integers(&[(1, 5)])),
+        (Write::Alarm(alarm), 10, integers(&[(1, 1), (2, 5), (3, 2)])),
+        (Write::LeaseCheckpoint(vec![checkpoint]), 11, texts(&[(1, &integers(&[(1, 5), (2, 6)]))])),
+        (Write::Auth(Enable), 1000, Vec::new()),
+        (Write::Auth(Disable), 1011, Vec::new()),
+        (Write::Auth(UserAdd(a, b"hash", false)), 1100, texts(&[(1, a), (3, b""), (4, b"aGFzaA==")])),
+        (Write::Auth(UserAdd(a, b"", true)), 1100, texts(&[(1, a), (3, &integers(&[(1, 1)]))])),
+        (Write::Auth(UserDelete(a)), 1101, texts(&[(1, a)])),
+        (Write::Auth(UserChangePassword(a, b"hash")), 1103, texts(&[(1, a), (3, b"aGFzaA==")])),
+        (Write::Auth(UserGrantRole(a, b)), 1104, texts(&[(1, a), (2, b)])),
+        (Write::Auth(UserRevokeRole(a, b)), 1105, texts(&[(1, a), (2, b)])),
+        (Write::Auth(RoleAdd(a)), 1200, texts(&[(1, a)])),
+        (Write::Auth(RoleDelete(a)), 1201, texts(&[(1, a)])),
+        (Write::Auth(RoleGrant(a, None)), 1203, texts(&[(1, a)])),
+        (
+            Write::Auth(RoleGrant(a, Some(permission))),
+            1203,
+            texts(&[(1, a), (2, &message(&[(1, 1)], &[(2, b)]))]),
+        ),
+        (Write::Auth(RoleRevoke(a, b, b"z")), 1204, texts(&[(1, a), (2, b), (3, b"z")])),
+    ] {
+        let mut encoded = Vec::new();
+        command::encode(&mut encoded, RequestId(5), Principal::Member, &write);
+        let (kind, payload) = encode(&Action::Command(encoded.into()));
+        let header = [texts(&[(2, b"root")]), integers(&[(3, u64::MAX)])].concat();
+        let fields = [(number, &body[..]), (100, &header[..])];
+        assert_eq!(payload, texts(&fields), "{write:?}");
+        // etcd orders the fields by their numbers, so the header can come first too.
+        for payload in [payload, texts(&[fields[1], fields[0]])] {
+            assert_eq!(command::decode(&import_entry(kind, payload).data).unwrap().write, write);
+        }
+    }
+}
+
+#[test]
+fn most_deeply_nested_transaction_survives_a_round_trip() {
+    let nest = |txn, _| Txn { success: vec![Op::Txn(txn)], ..Txn::default() };
+    let write = Write::Txn((1..TXN_DEPTH_MAX).fold(Txn::default(), nest));
+    let mut encoded = Vec::new();
+    command::encode(&mut encoded, RequestId(5), Principal::Anonymous, &write);
+    let (kind, payload) = encode(&Action::Command(encoded.into()));
+    assert_eq!(command::decode(&import_entry(kind, payload).data).unwrap().write, write);
 }
 
 #[test]
