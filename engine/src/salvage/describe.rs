@@ -31,7 +31,7 @@ pub fn describe_request(entry: &Entry) -> Vec<String> {
         Write::Auth(request) => describe_auth_change(&request),
         // These are among the puts and deletes.
         Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) => None,
-        // No client has asked for this, so nobody needs to repeat it.
+        // The leader proposes this itself, so no client has to repeat it.
         Write::LeaseCheckpoint(_) => None,
     };
     let caller = match principal {

@@ -101,7 +101,7 @@ pub(crate) fn replay(
     Ok(Replayed { last, count, confirmed, auth, kept_keys })
 }
 
-/// What the history after the checkpoint says about the next request.
+/// The result of comparing the next request with the history after the checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum HistoryEvidence {
     /// The history lacks the next revision, or the request would change no key.
@@ -112,7 +112,7 @@ enum HistoryEvidence {
     Differs,
 }
 
-/// What a replay does with a request.
+/// The way in which a replay handles a request.
 enum Treatment {
     /// The request is left out.
     Skip,
@@ -129,7 +129,7 @@ struct Replay<'a, 'd> {
     member: &'a mut OfflineStore<'d>,
     /// The history that the store has not contradicted so far.
     later: LaterWrites,
-    /// What is known about the users and roles, or `None` while those of the store can be trusted.
+    /// The known part of the users and roles, or `None` while those of the store can be trusted.
     auth: Option<AuthRemains>,
     unchecked: UncheckedRequests,
     loss: &'a mut LossReport,
