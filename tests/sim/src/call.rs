@@ -404,3 +404,39 @@ impl Reply {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The simulator has requests of its own, so only this test notices a kind of write that it never makes.
+    #[test]
+    fn each_request_that_writes_has_its_own_kind_of_write() {
+        let key = Bytes::from_static(b"k");
+        let put =
+            Op::Put { key: key.clone(), value: Bytes::new(), prev_kv: false, ignore_value: false, lease: 0 };
+        for request in [
+            Request::Op(put.clone()),
+            Request::Op(Op::Delete { keys: Keys::one(key), prev_kv: false }),
+            Request::Op(Op::Txn(Txn { success: vec![put], ..Txn::default() })),
+            Request::Compact(1),
+            Request::Alarm(AlarmAction::Get, AlarmKind::None),
+            Request::Grant { id: 1, ttl: 2 },
+            Request::Revoke(1),
+        ] {
+            let write = request.as_write().expect("the request goes through the log");
+            let is_own_kind = match write {
+                Write::Put(_) => matches!(request, Request::Op(Op::Put { .. })),
+                Write::DeleteRange(_) => matches!(request, Request::Op(Op::Delete { .. })),
+                Write::Txn(_) => matches!(request, Request::Op(Op::Txn(_))),
+                Write::Compact(_) => matches!(request, Request::Compact(_)),
+                Write::Alarm(_) => matches!(request, Request::Alarm(..)),
+                Write::LeaseGrant(_) => matches!(request, Request::Grant { .. }),
+                Write::LeaseRevoke(_) => matches!(request, Request::Revoke(_)),
+                // The leader and the simulated administrator propose these, and they change no key in the model.
+                Write::LeaseCheckpoint(_) | Write::Auth(_) => false,
+            };
+            assert!(is_own_kind, "{request:?} became {write:?}");
+        }
+    }
+}
