@@ -156,10 +156,15 @@ impl ClusterMembers {
 
     /// Returns the row that `change` has affected. `self` must be the result of that change.
     pub fn changed_row(&self, change: &MemberChange) -> MemberRow {
-        match (change, self.get(change.id())) {
-            (MemberChange::SetCluster { .. }, _) => MemberRow::Cluster(self.attributes),
-            (_, Some(member)) => MemberRow::Member(member.clone()),
-            (_, None) => MemberRow::Removed(change.id()),
+        match change {
+            MemberChange::SetCluster { .. } => Row::Cluster(self.attributes),
+            MemberChange::Add(_)
+            | MemberChange::Remove(_)
+            | MemberChange::Promote(_)
+            | MemberChange::Update { .. }
+            | MemberChange::Register { .. } => {
+                self.get(change.id()).cloned().map_or(Row::Removed(change.id()), Row::Member)
+            }
         }
     }
 }

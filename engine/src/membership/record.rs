@@ -90,7 +90,7 @@ pub(super) fn parse_attributes(mut rest: &[u8]) -> Option<Member> {
     let name = read_string(&mut rest)?;
     let peer_urls = read_strings(&mut rest)?;
     let client_urls = read_strings(&mut rest)?;
-    rest.is_empty().then(|| Member { id: MemberId(0), name, peer_urls, client_urls, is_learner: false })
+    rest.is_empty().then_some(Member { id: MemberId(0), name, peer_urls, client_urls, is_learner: false })
 }
 
 fn put_string(out: &mut Vec<u8>, string: &str) {
