@@ -10,7 +10,7 @@
 use std::fmt;
 
 use super::MemberChange;
-use crate::request::Write;
+use crate::request::{Alarm, Compact, DeleteRange, LeaseGrant, Put, Txn, Write};
 
 /// A version of the set of log entry types and peer messages. Each version includes those of all earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,13 +57,16 @@ pub enum EntryType {
 impl EntryType {
     /// Returns the type of the entry that carries `write`.
     pub fn of_write(write: &Write<'_>) -> EntryType {
+        // An older release cannot decode a new field, so a write that sets one needs a new type, also in a transaction.
         match write {
-            Write::Put(_) => EntryType::Put,
-            Write::DeleteRange(_) => EntryType::DeleteRange,
-            Write::Txn(_) => EntryType::Txn,
-            Write::Compact(_) => EntryType::Compact,
-            Write::Alarm(_) => EntryType::Alarm,
-            Write::LeaseGrant(_) => EntryType::LeaseGrant,
+            Write::Put(Put { key: _, value: _, lease: _, prev_kv: _, ignore_value: _, ignore_lease: _ }) => {
+                EntryType::Put
+            }
+            Write::DeleteRange(DeleteRange { keys: _, prev_kv: _ }) => EntryType::DeleteRange,
+            Write::Txn(Txn { compare: _, success: _, failure: _ }) => EntryType::Txn,
+            Write::Compact(Compact { revision: _, physical: _ }) => EntryType::Compact,
+            Write::Alarm(Alarm { action: _, member: _, kind: _ }) => EntryType::Alarm,
+            Write::LeaseGrant(LeaseGrant { id: _, ttl: _ }) => EntryType::LeaseGrant,
             Write::LeaseRevoke(_) => EntryType::LeaseRevoke,
             Write::LeaseCheckpoint(_) => EntryType::LeaseCheckpoint,
             Write::Auth(_) => EntryType::Auth,
