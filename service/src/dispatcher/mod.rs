@@ -7,13 +7,14 @@
 //!
 //! The dispatcher only decides the order of steps; its components hold the state. This file has the type and
 //! its interface to the tasks of the event loop. `admit` checks a new call, `forwarded` receives one from a
-//! frontend thread, `serve` takes it from there to its response, and `iteration` lists the steps that run in every
-//! iteration.
+//! frontend thread, `serve` takes it from there to its response, `resume` continues it after a wait, and `iteration`
+//! lists the steps that run in every iteration.
 
 mod admit;
 mod audit;
 mod forwarded;
 mod iteration;
+mod resume;
 mod serve;
 mod shedding;
 mod step;
