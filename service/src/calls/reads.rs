@@ -92,9 +92,9 @@ impl Reads {
         {
             let slice = left.min(QUANTUM);
             let mut budget = Budget(slice);
-            let reply = open.with_call(call_key, |open, server| {
-                let reply = self.run_slice(now, call_key, &mut budget, &mut open.calls, store);
-                open.charge(call_key, server);
+            let reply = open.with_call(call_key, |call| {
+                let reply = self.run_slice(now, call_key, &mut budget, &mut call.resources.calls, store);
+                call.charge();
                 reply
             });
             assert!(budget.0 <= slice, "a slice of {slice} units has left {}", budget.0);
@@ -171,7 +171,7 @@ impl Reads {
     /// `revision`.
     pub(crate) fn set_urgent_compaction(&mut self, now: Instant, revision: Revision, open: &mut OpenCalls) {
         self.urgent_compaction = Some(revision);
-        open.watches.expedite_reclaim(now, revision);
+        open.resources.watches.expedite_reclaim(now, revision);
     }
 
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts
@@ -181,22 +181,24 @@ impl Reads {
             self.stall_checked_at = Some(now);
             self.abort_stalled_responses(now, open);
         }
-        self.pins.oldest().into_iter().chain(open.watches.oldest_revision(now)).min()
+        self.pins.oldest().into_iter().chain(open.resources.watches.oldest_revision(now)).min()
     }
 
     /// Fails every streamed response whose client has read nothing for [`STALL_TIMEOUT`], or for
     /// [`URGENT_STALL_TIMEOUT`] if it holds up the reclaim of an urgent compaction. A wait for the server does not count.
     fn abort_stalled_responses(&self, now: Instant, open: &mut OpenCalls) {
-        if let Some(forwarder) = &mut open.forwarder {
+        if let Some(forwarder) = &mut open.resources.forwarder {
             forwarder.report_progress(|CallKey { conn, call }| {
                 open.connections.server(conn)?.blocked_position(call)
             });
         }
-        let responding: Vec<CallKey> = open.calls.responding().collect();
+        let responding: Vec<CallKey> = open.resources.calls.responding().collect();
         for call_key in responding {
             let server = open.connections.server(call_key.conn);
             let position = server.and_then(|server| server.blocked_position(call_key.call));
-            let Some(CallState::Responding(response)) = open.calls.get_mut(call_key) else { continue };
+            let Some(CallState::Responding(response)) = open.resources.calls.get_mut(call_key) else {
+                continue;
+            };
             let stalled_time = response.stalled_time(now, position);
             let is_in_the_way =
                 self.urgent_compaction.is_some_and(|urgent| response.pinned_revision() < urgent);
@@ -230,7 +232,7 @@ mod tests {
         for ((call_key, _), client) in &calls {
             // Without a replica, this scan ends in its first slice.
             let scan = ScanKind::SnapshotLeases(Box::default(), Default::default());
-            reads.start(*call_key, *client, scan, &mut open.calls);
+            reads.start(*call_key, *client, scan, &mut open.resources.calls);
         }
         let keys = calls.each_ref().map(|((call_key, _), _)| *call_key);
         open.end(keys[1], &Status::OK);
@@ -238,19 +240,19 @@ mod tests {
         store.scheduler().begin(now, 0);
         let finished = std::iter::from_fn(|| reads.poll(now, &mut open, &mut store).unwrap());
         assert!(finished.map(|(call_key, _)| call_key).eq([keys[0], keys[3], keys[2]]));
-        assert_eq!((open.calls.len(), reads.ready_count()), (0, 0));
+        assert_eq!((open.resources.calls.len(), reads.ready_count()), (0, 0));
     }
 
     #[test]
     fn response_that_is_not_read_loses_its_pin() {
         let (now, mut reads) = (Instant::now(), Reads::default());
         let (mut open, mut responder) =
-            (OpenCalls::new(&testing::config(now)), Responder::new(reads.pins().clone()));
+            (OpenCalls::new(&testing::config(now)), Responder::new(reads.pins().clone(), Default::default()));
         let (call_key, mut call) = testing::open_call(&mut open, now, 1);
         let reply = Reply::Response(Response::Compact { revision: Revision(7) });
-        open.with_call(call_key, |open, server| {
-            server.send_message(call_key.call, |out| out.resize(net::grpc::local::UNREAD_BYTES_MAX, 0));
-            responder.reply(call_key, reply, open, server, &NoStore::new())
+        open.with_call(call_key, |call| {
+            call.server.send_message(call_key.call, |out| out.resize(net::grpc::local::UNREAD_BYTES_MAX, 0));
+            responder.reply(call, reply, &NoStore::new())
         });
         for time in [Duration::ZERO, STALL_TIMEOUT - STALL_CHECK_INTERVAL] {
             assert_eq!(reads.oldest_pin(now + time, &mut open), Some(Revision(7)));

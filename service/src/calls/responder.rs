@@ -8,6 +8,7 @@
 //! for the kind of work that its next call needs, and the clients take turns there. Foreground work runs at once if
 //! nothing waits for it.
 
+use std::rc::Rc;
 use std::time::Instant;
 
 use engine::mvcc::history::Prefetch;
@@ -15,12 +16,14 @@ use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
 use engine::types::Revision;
-use net::grpc::Status;
+use net::grpc::{CallStats, Status};
 use net::h2::TURN_BYTES;
 use storage::sched::{BYTES_PER_UNIT, Budget, QUANTUM, Scheduler, Task};
 
 use crate::calls::lifecycle::OpenCalls;
+use crate::calls::open_call::OpenCall;
 use crate::calls::pins::{self, Pins};
+use crate::calls::resources::CallResources;
 use crate::calls::response::{ResponseBody, StoreRecords, StreamedResponse};
 use crate::calls::table::{CallState, Calls};
 use crate::connections::turn::{Output, SYSTEM_CALL_BYTES, SendState, TURN_UNITS, Turn, TurnEnd};
@@ -40,6 +43,8 @@ pub(crate) struct Responder {
     /// One queue for each of [`TASKS`].
     queues: [Queue; TASKS.len()],
     pins: Pins,
+    /// The statistics of the thread's calls, from which their timings take the current time.
+    call_stats: Rc<CallStats>,
     /// Reusable buffer for encoding responses.
     scratch: Vec<u8>,
 }
@@ -92,65 +97,58 @@ impl Queue {
 
 impl Responder {
     /// Creates a responder whose streamed responses pin their revisions in `pins`.
-    pub(crate) fn new(pins: Pins) -> Responder {
-        Responder { queues: Default::default(), pins, scratch: Vec::new() }
+    pub(crate) fn new(pins: Pins, call_stats: Rc<CallStats>) -> Responder {
+        Responder { queues: Default::default(), pins, call_stats, scratch: Vec::new() }
     }
 
     /// Sends `reply` to a call that has no state, or starts a streamed response for it.
     #[inline]
-    pub(crate) fn reply(
-        &mut self,
-        call_key: CallKey,
-        reply: Reply,
-        open: &mut OpenCalls,
-        server: &mut Transport,
-        store: &impl ReadStore,
-    ) {
-        let call = call_key.call;
-        debug_assert!(open.calls.get(call_key).is_none(), "{call_key:?} is answered, but still has a state");
-        if let Some(stages) = server.timings(call) {
-            stages.responded = stages.responded.or(open.connections.call_stats().now());
+    pub(crate) fn reply(&mut self, call: &mut OpenCall<'_>, reply: Reply, store: &impl ReadStore) {
+        let (key, server) = (call.key, &mut *call.server);
+        debug_assert!(call.resources.calls.get(key).is_none(), "{key:?} is answered, but still has a state");
+        if let Some(stages) = server.timings(key.call) {
+            stages.responded = stages.responded.or(self.call_stats.now());
         }
-        if let Some(auditor) = &mut open.auditor {
-            auditor.on_reply(call_key, &reply);
+        if let Some(auditor) = &mut call.resources.auditor {
+            auditor.on_reply(key, &reply);
         }
         let state = match reply {
             Reply::Error(error) => {
-                server.finish(call, &error.into());
+                server.finish(key.call, &error.into());
                 return;
             }
             Reply::Message(message) => {
-                server.reply_unary(call, |out| out.extend_from_slice(&message));
+                server.reply_unary(key.call, |out| out.extend_from_slice(&message));
                 return;
             }
             Reply::Response(response) => {
-                let Some(state) = self.send_response(call_key, response, HeaderIds::of(store), server, store)
+                let Some(state) = self.send_response(key, response, HeaderIds::of(store), server, store)
                 else {
                     return;
                 };
                 state
             }
             Reply::Scanned(response, ids) => {
-                let Some(state) = self.send_response(call_key, response, ids, server, store) else {
+                let Some(state) = self.send_response(key, response, ids, server, store) else {
                     return;
                 };
                 state
             }
             Reply::HealthWatch(watch) => {
-                server.send_message(call, |out| out.extend_from_slice(&watch.message()));
+                server.send_message(key.call, |out| out.extend_from_slice(&watch.message()));
                 CallState::HealthWatch(watch)
             }
             Reply::Snapshot(snapshot) => {
-                server.want_writable(call);
+                server.want_writable(key.call);
                 self.stream(snapshot.pinned_revision(), ResponseBody::Snapshot(snapshot))
             }
             Reply::RangeStream(chunks) => {
-                server.want_writable(call);
+                server.want_writable(key.call);
                 self.stream(chunks.pinned(), ResponseBody::RangeStream(chunks, None, HeaderIds::of(store)))
             }
         };
-        open.calls.insert(call_key, state);
-        open.charge(call_key, server);
+        call.resources.calls.insert(key, state);
+        call.charge();
     }
 
     /// Sends an engine response if it is small. Otherwise starts its message, and returns the state from
@@ -200,17 +198,17 @@ impl Responder {
         open: &mut OpenCalls,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let continued = open.with_call(call_key, |open, server| {
-            if let Some(CallState::Responding(response)) = open.calls.get_mut(call_key)
-                && let Some(stages) = server.timings(call_key.call)
+        let continued = open.with_call(call_key, |call| {
+            if let Some(CallState::Responding(response)) = call.resources.calls.get_mut(call_key)
+                && let Some(stages) = call.server.timings(call_key.call)
             {
                 response.end_load(now, stages);
             }
-            server.want_writable(call_key.call);
-            let Some((state, task)) = send_state(&mut open.calls, call_key) else { return Ok(()) };
+            call.server.want_writable(call_key.call);
+            let Some((state, task)) = send_state(&mut call.resources.calls, call_key) else { return Ok(()) };
             state.is_loading = false;
             let Some(turn) = state.unused_turn else { return Ok(()) };
-            self.run_turn(call_key, task, turn, open, server, store).map(drop)
+            self.run_turn(call, task, turn, store).map(drop)
         });
         open.balance_memory();
         continued.unwrap_or(Ok(()))
@@ -220,10 +218,10 @@ impl Responder {
     /// to all of them would delay every other request, so that is bulk work.
     pub(crate) fn on_socket_writable(&mut self, conn: ConnId, open: &mut OpenCalls) {
         let client = open.connections.client(conn).unwrap_or_default();
-        let Some(mut connection) = open.connections.take(conn) else { return };
-        let unsent_bytes = connection.server.http2().map_or(0, |server| server.output_len());
-        self.queue(Task::Stream).push(client, conn, &mut connection, unsent_bytes);
-        open.connections.put_back(conn, connection);
+        open.connections.update(conn, |connection, _| {
+            let unsent_bytes = connection.server.http2().map_or(0, |server| server.output_len());
+            self.queue(Task::Stream).push(client, conn, connection, unsent_bytes);
+        });
     }
 
     /// Tells the scheduler how many calls wait for a turn.
@@ -252,12 +250,13 @@ impl Responder {
                 && store.scheduler().grant(task).0 > 0
                 && let Some(Waiter { conn, unsent_bytes, .. }) = self.queue(task).pop()
             {
-                let Some(mut connection) = open.connections.take(conn) else { continue };
-                assert!(connection.awaits_output_turn, "{conn:?} was in a queue without knowing it");
-                connection.awaits_output_turn = false;
-                let filled = self.fill_writable(conn, &mut connection, Some(task), open, store);
+                let filled = open.with_connection(conn, |connection, _, resources| {
+                    assert!(connection.awaits_output_turn, "{conn:?} was in a queue without knowing it");
+                    connection.awaits_output_turn = false;
+                    self.fill_writable(conn, connection, Some(task), resources, store)
+                });
+                let Some(filled) = filled else { continue };
                 store.scheduler().charge_bytes(task, unsent_bytes);
-                open.restore(conn, connection);
                 filled?;
                 open.balance_memory();
             }
@@ -273,11 +272,12 @@ impl Responder {
         open: &mut OpenCalls,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        let Some(mut connection) = open.connections.take(conn) else { return Ok(()) };
-        let outcome = self.fill_writable(conn, &mut connection, None, open, store);
-        open.connections.put_back(conn, connection);
+        let filled = open.connections.update(conn, |connection, _| {
+            self.fill_writable(conn, connection, None, &mut open.resources, store)
+        });
+        let Some(filled) = filled else { return Ok(()) };
         open.balance_memory();
-        outcome
+        filled
     }
 
     /// Gives turns to the calls of a connection in its own order, until it has no room or must wait for the thread. If the
@@ -288,16 +288,17 @@ impl Responder {
         conn: ConnId,
         connection: &mut ServedConnection,
         granted_task: Option<Task>,
-        open: &mut OpenCalls,
+        resources: &mut CallResources,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let mut units_left = QUANTUM;
         while let Some(call) = connection.server.peek_writable() {
             let call_key = CallKey { conn, call };
-            let Some((SendState { is_loading: false, .. }, task)) = send_state(&mut open.calls, call_key)
+            let Some((SendState { is_loading: false, .. }, task)) =
+                send_state(&mut resources.calls, call_key)
             else {
                 let (_, room) = connection.server.poll_writable().expect("the call has kept its turn");
-                wake_producer(call_key, room, open);
+                wake_producer(call_key, room, resources);
                 continue;
             };
             let is_granted = granted_task == Some(task) && units_left > 0;
@@ -310,7 +311,8 @@ impl Responder {
             let (_, room) = connection.server.poll_writable().expect("the call has kept its turn");
             let capacity = room.min((steps * task.step_units()) as usize * BYTES_PER_UNIT);
             let turn = Turn { budget: Budget(steps), capacity };
-            let units = self.run_turn(call_key, task, turn, open, &mut connection.server, store)?;
+            let call = &mut OpenCall { key: call_key, server: &mut connection.server, resources };
+            let units = self.run_turn(call, task, turn, store)?;
             units_left = units_left.saturating_sub(units);
         }
         Ok(())
@@ -319,52 +321,54 @@ impl Responder {
     /// Lets a call produce output within the limits of `turn`, charges `task` for it, and returns the units of work.
     fn run_turn(
         &mut self,
-        call_key: CallKey,
+        call: &mut OpenCall<'_>,
         task: Task,
         mut turn: Turn,
-        open: &mut OpenCalls,
-        server: &mut Transport,
         store: &mut impl ReadStore,
     ) -> Result<u32, Fatal> {
-        let (granted, before) = (turn.budget.0, server.output_position());
-        let needs_send = server.http2().is_none_or(|server| server.output_len() == 0);
-        let out = &mut Output { server, call: call_key.call, turn: &mut turn, scratch: &mut self.scratch };
-        let (end, can_grow) = match open.calls.get_mut(call_key) {
+        let call_key = call.key;
+        let (granted, before) = (turn.budget.0, call.server.output_position());
+        let needs_send = call.server.http2().is_none_or(|server| server.output_len() == 0);
+        let out = &mut Output {
+            server: call.server,
+            call: call_key.call,
+            turn: &mut turn,
+            scratch: &mut self.scratch,
+        };
+        let (end, can_grow) = match call.resources.calls.get_mut(call_key) {
             Some(CallState::Responding(response)) => {
-                (response.fill(out, &open.leader_check, store), response.can_grow())
+                (response.fill(out, &call.resources.leader_check, store), response.can_grow())
             }
-            Some(CallState::Watch(call)) => (open.watches.fill(call, out, store), true),
+            Some(CallState::Watch(stream)) => (call.resources.watches.fill(stream, out, store), true),
             state => unreachable!("a call in state {state:?} was given a turn"),
         };
         if can_grow {
-            open.charge(call_key, server);
+            call.charge();
         }
         // The task that waits for a load pays for it.
         let mut loaded_bytes = 0;
         match &end {
             TurnEnd::Paused | TurnEnd::Drained => {}
             TurnEnd::Miss(miss) => {
-                if let Some(CallState::Responding(response)) = open.calls.get_mut(call_key)
-                    && let Some(stages) = server.timings(call_key.call)
-                    && let Some(now) = open.connections.call_stats().now()
+                if let Some(CallState::Responding(response)) = call.resources.calls.get_mut(call_key)
+                    && let Some(stages) = call.server.timings(call_key.call)
+                    && let Some(now) = self.call_stats.now()
                 {
                     response.begin_load(now, stages);
                 }
-                if open
-                    .calls
-                    .wait_for_load(call_key, server.client(call_key.call), |id| store.fetch(miss, id))?
-                {
-                    loaded_bytes = SYSTEM_CALL_BYTES + prefetch(call_key, open, store)?;
+                let client = call.server.client(call_key.call);
+                if call.resources.calls.wait_for_load(call_key, client, |id| store.fetch(miss, id))? {
+                    loaded_bytes = SYSTEM_CALL_BYTES + prefetch(call_key, call.resources, store)?;
                     // The loads take their time later, so this turn says nothing about the cost of sending.
                     store.scheduler().discard_sample();
                 }
             }
             TurnEnd::Finished(status) => {
-                open.release(call_key);
-                server.finish(call_key.call, status);
+                call.resources.release(call_key);
+                call.server.finish(call_key.call, status);
             }
         }
-        let produced = server.output_position() - before;
+        let produced = call.server.output_position() - before;
         let overhead = if needs_send { SYSTEM_CALL_BYTES } else { TURN_UNITS as usize * BYTES_PER_UNIT };
         let (steps, bytes) = (granted - turn.budget.0, produced + loaded_bytes + overhead);
         // A turn that continues after a load may exceed the grant of the current iteration.
@@ -373,7 +377,7 @@ impl Responder {
         store.scheduler().charge(task, granted_steps);
         store.scheduler().charge_bytes(task, bytes + excess_bytes);
         let units = steps + (bytes / BYTES_PER_UNIT) as u32;
-        if let Some((state, _)) = send_state(&mut open.calls, call_key) {
+        if let Some((state, _)) = send_state(&mut call.resources.calls, call_key) {
             state.is_loading = matches!(end, TurnEnd::Miss(_));
             // A turn is continued only once. By then the connection may have no room, so it produces little.
             let is_unused = loaded_bytes > 0 && steps == 0 && produced == 0 && state.unused_turn.is_none();
@@ -409,22 +413,26 @@ fn send_state(calls: &mut Calls, call_key: CallKey) -> Option<(&mut SendState, T
 }
 
 /// Passes the turn of a call on to the other thread or the task that produces its output, if there is one.
-fn wake_producer(call_key: CallKey, turn_bytes: usize, open: &mut OpenCalls) {
-    if let Some((forwarder, forwarded)) = open.forwarded(call_key) {
+fn wake_producer(call_key: CallKey, turn_bytes: usize, resources: &mut CallResources) {
+    if let Some((forwarder, forwarded)) = resources.forwarded(call_key) {
         forwarder.grant_credit(forwarded, turn_bytes);
-    } else if let Some(CallState::Concurrency { guard, .. }) = open.calls.get(call_key) {
+    } else if let Some(CallState::Concurrency { guard, .. }) = resources.calls.get(call_key) {
         guard.set_writable(true);
     }
 }
 
 /// Starts loading the records that a call will need after the one that it has missed, so that their disk reads
 /// overlap. No call waits for these loads. Returns their total size in bytes.
-fn prefetch(call_key: CallKey, open: &mut OpenCalls, store: &mut impl ReadStore) -> Result<usize, Fatal> {
+fn prefetch(
+    call_key: CallKey,
+    resources: &mut CallResources,
+    store: &mut impl ReadStore,
+) -> Result<usize, Fatal> {
     let view = store.view();
     let mut prefetch = Prefetch::new(view.history);
-    match open.calls.get_mut(call_key) {
+    match resources.calls.get_mut(call_key) {
         Some(CallState::Responding(response)) => response.prefetch(&mut prefetch),
-        Some(CallState::Watch(call)) => open.watches.prefetch(call, &view, &mut prefetch),
+        Some(CallState::Watch(call)) => resources.watches.prefetch(call, &view, &mut prefetch),
         _ => {}
     }
     let (misses, bytes) = prefetch.finish();
@@ -443,27 +451,26 @@ mod tests {
     fn encoded_responses_and_errors_are_sent_at_once_and_leave_no_state() {
         let now = Instant::now();
         let (mut open, mut responder) =
-            (OpenCalls::new(&testing::config(now)), Responder::new(Pins::default()));
+            (OpenCalls::new(&testing::config(now)), Responder::new(Pins::default(), Rc::default()));
         let failure = crate::RpcError::from(ApiError::NoLeader).into();
         for (reply, expected) in
             [(Reply::Message(vec![7]), Ok(vec![7])), (ApiError::NoLeader.into(), Err(failure))]
         {
             let (call_key, mut call) = testing::open_call(&mut open, now, 1);
-            open.with_call(call_key, |open, server| {
-                responder.reply(call_key, reply, open, server, &NoStore::new())
-            });
-            assert_eq!((testing::response(&mut call), open.calls.len()), (Some(expected), 0));
+            open.with_call(call_key, |call| responder.reply(call, reply, &NoStore::new()));
+            assert_eq!((testing::response(&mut call), open.resources.calls.len()), (Some(expected), 0));
         }
     }
 
     #[test]
     fn streamed_responses_wait_for_a_grant_and_hold_their_pins_until_they_are_sent() {
         let (now, mut store, pins) = (Instant::now(), NoStore::new(), Pins::default());
-        let (mut open, mut responder) = (OpenCalls::new(&testing::config(now)), Responder::new(pins.clone()));
+        let (mut open, mut responder) =
+            (OpenCalls::new(&testing::config(now)), Responder::new(pins.clone(), Rc::default()));
         let mut calls = [1, 1, 2].map(|host| testing::open_call(&mut open, now, host));
         for &(call_key, _) in &calls {
             let reply = Reply::Response(Response::Compact { revision: Revision(7) });
-            open.with_call(call_key, |open, server| responder.reply(call_key, reply, open, server, &store));
+            open.with_call(call_key, |call| responder.reply(call, reply, &store));
         }
         responder.run(&mut open, &mut store).unwrap();
         assert_eq!(
@@ -478,6 +485,9 @@ mod tests {
             calls.each_mut().map(|(_, call)| testing::response(call).unwrap().is_ok()),
             [true, false, true]
         );
-        assert_eq!((pins.count(), open.calls.len(), responder.can_run(store.scheduler())), (0, 0, false));
+        assert_eq!(
+            (pins.count(), open.resources.calls.len(), responder.can_run(store.scheduler())),
+            (0, 0, false)
+        );
     }
 }

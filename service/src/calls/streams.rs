@@ -15,7 +15,8 @@ use engine::replica::{Fatal, ReadStart, Replica};
 use net::grpc::{Code, Status};
 
 use crate::authn::{Authenticator, AuthnResult, Credentials};
-use crate::calls::lifecycle::OpenCalls;
+use crate::calls::open_call::OpenCall;
+use crate::calls::resources::CallResources;
 use crate::calls::table::{CallState, Calls, StreamAwaitingAuth, Wait};
 use crate::config::Config;
 use crate::connections::Transport;
@@ -37,7 +38,7 @@ const QUEUE_FULL_MESSAGE: &str =
 pub(crate) struct StreamStep<'a, S> {
     pub now: Instant,
     pub call_key: CallKey,
-    pub open: &'a mut OpenCalls,
+    pub resources: &'a mut CallResources,
     pub authn: &'a mut Authenticator,
     pub config: &'a Config,
     pub store: &'a mut S,
@@ -48,6 +49,12 @@ pub(crate) struct StreamStep<'a, S> {
 }
 
 impl<S: ReadStore> StreamStep<'_, S> {
+    /// Returns the handle to the call, whose transport is `server`. The step cannot hold that itself, because a request
+    /// message borrows it.
+    fn call<'c>(&'c mut self, server: &'c mut Transport) -> OpenCall<'c> {
+        OpenCall { key: self.call_key, server, resources: self.resources }
+    }
+
     /// Opens an admitted call. Invalid credentials do not fail it here, because its individual messages are
     /// authenticated.
     pub(crate) fn open(&mut self, method: Method, credentials: Credentials) {
@@ -58,7 +65,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
             || self.authn.authenticate(now, method, &credentials, config, self.store)
                 == Ok(AuthnResult::NeedsReadIndex)
                 && self
-                    .open
+                    .resources
                     .calls
                     .wait_if(call_key, |id| self.store.read_index(now, id) == ReadStart::Waiting);
         if !must_wait {
@@ -71,18 +78,18 @@ impl<S: ReadStore> StreamStep<'_, S> {
             half_closed: false,
             is_early,
         };
-        self.open.calls.insert(call_key, CallState::AwaitingAuth(Box::new(stream)));
+        self.resources.calls.insert(call_key, CallState::AwaitingAuth(Box::new(stream)));
     }
 
     fn open_handler(&mut self, method: Method, credentials: Credentials) {
         let state = match method {
             Method::Watch => {
-                CallState::Watch(Box::new(self.open.watches.open(self.now, self.call_key, credentials)))
+                CallState::Watch(Box::new(self.resources.watches.open(self.now, self.call_key, credentials)))
             }
             Method::LeaseKeepAlive => CallState::KeepAlive(Box::new(KeepAlive::new(credentials))),
             method => unreachable!("method {method:?} has no request stream"),
         };
-        self.open.calls.insert(self.call_key, state);
+        self.resources.calls.insert(self.call_key, state);
     }
 
     /// Passes the next request message to its handler or to the replica thread, or buffers it if the stream
@@ -90,7 +97,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
     pub(crate) fn on_message(&mut self, message: &[u8]) -> Result<StreamAction, Fatal> {
         let call_key = self.call_key;
         *self.units = self.units.saturating_add(work::field_units(message.len()));
-        Ok(match self.open.calls.get_mut(call_key) {
+        Ok(match self.resources.calls.get_mut(call_key) {
             Some(CallState::Watch(call)) if !call.deferred.is_empty() => defer(&mut call.deferred, message),
             Some(CallState::Watch(_)) => self.on_watch_message(message),
             Some(CallState::KeepAlive(call)) => match call.push(message) {
@@ -99,7 +106,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
             },
             Some(CallState::AwaitingAuth(stream)) => defer(&mut stream.messages, message),
             // The only request stream that is forwarded is that of `LeaseKeepAlive`.
-            _ => match (self.open.forwarded(call_key), shorten_keep_alive(message)) {
+            _ => match (self.resources.forwarded(call_key), shorten_keep_alive(message)) {
                 (Some((forwarder, call)), Ok(message)) => {
                     forwarder.send(call, &message);
                     StreamAction::Nothing
@@ -118,8 +125,8 @@ impl<S: ReadStore> StreamStep<'_, S> {
         let begin_read =
             |id| if self.store.read_index(now, id) == ReadStart::Waiting { Ok(()) } else { Err(()) };
         let is_waiting =
-            is_auth_changing && self.open.calls.wait(Wait::WatchRequests(call_key), begin_read).is_ok();
-        match self.open.calls.get_mut(call_key) {
+            is_auth_changing && self.resources.calls.wait(Wait::WatchRequests(call_key), begin_read).is_ok();
+        match self.resources.calls.get_mut(call_key) {
             Some(CallState::Watch(call)) if is_waiting => defer(&mut call.deferred, message),
             _ => self.handle_watch_request(message),
         }
@@ -127,11 +134,11 @@ impl<S: ReadStore> StreamStep<'_, S> {
 
     fn handle_watch_request(&mut self, message: &[u8]) -> StreamAction {
         let StreamStep { now, call_key, config, .. } = *self;
-        let Some(CallState::Watch(call)) = self.open.calls.get_mut(call_key) else {
+        let Some(CallState::Watch(call)) = self.resources.calls.get_mut(call_key) else {
             return StreamAction::Nothing;
         };
-        let audited = self.open.auditor.as_mut().and_then(|auditor| auditor.get(call_key));
-        self.open.watches.handle_request(now, call, message, self.store, audited, |credentials| {
+        let audited = self.resources.auditor.as_mut().and_then(|auditor| auditor.get(call_key));
+        self.resources.watches.handle_request(now, call, message, self.store, audited, |credentials| {
             self.authn.reauthenticate(now, Method::Watch, credentials, config, self.store)
         })
     }
@@ -140,10 +147,10 @@ impl<S: ReadStore> StreamStep<'_, S> {
     /// watchers of the stream, so after one the member uses its own users and roles, as etcd always does.
     pub(crate) fn resume_watch(&mut self, outcome: Result<(), ApiError>, server: &mut Transport) {
         let call_key = self.call_key;
-        let Some(CallState::Watch(call)) = self.open.calls.get_mut(call_key) else { return };
+        let Some(CallState::Watch(call)) = self.resources.calls.get_mut(call_key) else { return };
         for (number, message) in call.deferred.take().iter().enumerate() {
             // The read index covers only the oldest request. The others wait again if a further change has arrived.
-            let action = match self.open.calls.get_mut(call_key) {
+            let action = match self.resources.calls.get_mut(call_key) {
                 Some(CallState::Watch(_)) if number == 0 || outcome.is_err() => {
                     self.handle_watch_request(message)
                 }
@@ -153,15 +160,15 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 Some(CallState::Watch(_)) => self.on_watch_message(message),
                 _ => return,
             };
-            self.open.apply(call_key, action, server);
+            self.call(server).apply(action);
         }
-        self.open.charge(call_key, server);
+        self.call(server).charge();
     }
 
     /// Handles the end of the request stream. A `LeaseKeepAlive` call ends once all requests have been
     /// answered. As in etcd, a `Watch` call continues until the client resets it.
     pub(crate) fn on_half_close(&mut self) -> StreamAction {
-        match self.open.calls.get_mut(self.call_key) {
+        match self.resources.calls.get_mut(self.call_key) {
             Some(CallState::AwaitingAuth(stream)) => stream.half_closed = true,
             Some(CallState::KeepAlive(call)) => {
                 call.half_close();
@@ -170,7 +177,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 }
             }
             _ => {
-                if let Some((forwarder, call)) = self.open.forwarded(self.call_key) {
+                if let Some((forwarder, call)) = self.resources.forwarded(self.call_key) {
                     forwarder.half_close(call);
                 }
             }
@@ -185,8 +192,8 @@ impl<S: ReadStore> StreamStep<'_, S> {
         server: &mut Transport,
     ) -> Result<(), Fatal> {
         let call_key = self.call_key;
-        match (outcome, self.open.calls.get_mut(call_key)) {
-            (Err(error), _) => self.open.apply(call_key, StreamAction::fail(error), server),
+        match (outcome, self.resources.calls.get_mut(call_key)) {
+            (Err(error), _) => self.call(server).apply(StreamAction::fail(error)),
             (Ok(()), Some(CallState::KeepAlive(call))) => {
                 call.on_resumed();
                 self.renew_queued(server)?;
@@ -196,7 +203,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 // The stream is refused when its first request arrives.
                 StartupPhase::Waiting if matches!(state, Some(CallState::AwaitingAuth(stream)) if stream.messages.is_empty()) =>
                     {}
-                StartupPhase::Waiting => self.open.refuse(call_key, None, server),
+                StartupPhase::Waiting => self.call(server).refuse(None),
                 StartupPhase::Serving => self.replay(server)?,
             },
         }
@@ -206,7 +213,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
     /// Opens a stream that has awaited authentication, and replays its buffered messages.
     fn replay(&mut self, server: &mut Transport) -> Result<(), Fatal> {
         let call_key = self.call_key;
-        let mut stream = match self.open.calls.take(call_key) {
+        let mut stream = match self.resources.calls.take(call_key) {
             Some(CallState::AwaitingAuth(stream)) => stream,
             state => unreachable!("a stream in state {state:?} was resumed"),
         };
@@ -216,13 +223,13 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 return Ok(());
             }
             let action = self.on_message(&message)?;
-            self.open.apply(call_key, action, server);
+            self.call(server).apply(action);
         }
         if stream.half_closed {
             let action = self.on_half_close();
-            self.open.apply(call_key, action, server);
+            self.call(server).apply(action);
         }
-        self.open.charge(call_key, server);
+        self.call(server).charge();
         Ok(())
     }
 
@@ -234,25 +241,25 @@ impl<S: ReadStore> StreamStep<'_, S> {
         server: &mut Transport,
     ) -> Result<(), Fatal> {
         let StreamStep { now, call_key, .. } = *self;
-        let Some(CallState::KeepAlive(call)) = self.open.calls.get_mut(call_key) else { return Ok(()) };
+        let Some(CallState::KeepAlive(call)) = self.resources.calls.get_mut(call_key) else { return Ok(()) };
         let replica = replica_of(self.store).expect("renewals wait only on the replica thread");
         match call.on_wait_ended(now, number, outcome, replica) {
             Ok(None) => {}
-            Ok(Some(wait)) => begin_renewal_wait(now, call_key, wait, &mut self.open.calls, replica),
-            Err(error) => self.open.apply(call_key, StreamAction::fail(error), server),
+            Ok(Some(wait)) => begin_renewal_wait(now, call_key, wait, &mut self.resources.calls, replica),
+            Err(error) => self.call(server).apply(StreamAction::fail(error)),
         }
         self.renew_queued(server)
     }
 
     /// Answers the requests of a `LeaseKeepAlive` stream until one has to wait.
     fn renew_queued(&mut self, server: &mut Transport) -> Result<(), Fatal> {
-        while let Some(CallState::KeepAlive(call)) = self.open.calls.get(self.call_key) {
+        while let Some(CallState::KeepAlive(call)) = self.resources.calls.get(self.call_key) {
             let action = if call.is_finished() { StreamAction::End(Status::OK) } else { self.renew()? };
             if matches!(action, StreamAction::Nothing) {
-                self.open.charge(self.call_key, server);
+                self.call(server).charge();
                 break;
             }
-            self.open.apply(self.call_key, action, server);
+            self.call(server).apply(action);
         }
         Ok(())
     }
@@ -261,7 +268,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
     /// Returns [`StreamAction::Nothing`] if that has to wait.
     fn renew(&mut self) -> Result<StreamAction, Fatal> {
         let StreamStep { now, call_key, config, .. } = *self;
-        let OpenCalls { calls, auditor, .. } = self.open;
+        let CallResources { calls, auditor, .. } = self.resources;
         let replica = match replica_of(self.store) {
             Ok(replica) => replica,
             Err(error) => return Ok(StreamAction::fail(error)),

@@ -194,7 +194,7 @@ impl Calls {
         assert!(replaced.is_none(), "call {call_key:?} already has a state");
     }
 
-    /// Takes the state of a call in order to advance it. To end a call, use `OpenCalls::release`.
+    /// Takes the state of a call in order to advance it. To end a call, use `CallResources::release`.
     pub(crate) fn take(&mut self, call_key: CallKey) -> Option<CallState> {
         let state = self.states.remove(&call_key.map_key())?;
         match state {

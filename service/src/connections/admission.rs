@@ -231,7 +231,7 @@ impl Admission {
     /// Sets the work that a connection may now spend on its input, of which `input_len` bytes are at hand.
     /// Returns `None` if the input must wait.
     #[inline]
-    pub(crate) fn begin_input(
+    pub(super) fn begin_input(
         &mut self,
         conn: ConnId,
         connection: &mut ServedConnection,
@@ -488,7 +488,7 @@ impl Admission {
             })
         });
         let victims = self.memory.choose_victims(holders);
-        assert!(!victims.is_empty(), "{largest:?} holds memory on a connection that is in use");
+        assert!(!victims.is_empty(), "{largest:?} holds memory, but none of its connections does");
         Some(Victims::Largest(victims.into_iter().map(ConnId).collect()))
     }
 

@@ -45,7 +45,7 @@ pub(crate) struct ServedConnection {
     pub(super) base_client: ClientId,
 }
 
-/// The connections of one thread. They are boxed because each one is moved out while it is being worked on.
+/// The connections of one thread. They are boxed because the table keeps the slots of closed connections.
 pub(super) type Table = SlotMap<Key, Box<ServedConnection>>;
 
 /// The charges that [`Admission`](super::Admission) has made to a connection, and the connection's waits.

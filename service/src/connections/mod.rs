@@ -242,6 +242,11 @@ impl Connections {
         &self.call_stats
     }
 
+    /// Returns a shared reference to the [`Connections::call_stats`].
+    pub(crate) fn shared_call_stats(&self) -> Rc<grpc::CallStats> {
+        Rc::clone(&self.call_stats)
+    }
+
     /// Returns the means to serve the HTTP requests of `conn` that are not gRPC calls.
     pub fn http(&mut self, conn: ConnId) -> HttpConnection<'_> {
         HttpConnection { connections: self, conn }
@@ -385,6 +390,21 @@ impl Connections {
         self.admission.begin_iteration(now, is_congested, &mut self.conns);
     }
 
+    /// Returns the turn in which a connection may handle `input`, or `None` if the input must wait or the connection has
+    /// been removed. Input that waits still stops the output of the streams that it cancels.
+    #[inline]
+    pub(crate) fn begin_input(&mut self, conn: ConnId, input: &[u8]) -> Option<InputTurn> {
+        let connection = self.conns.get_mut(conn.0)?;
+        let turn = self.admission.begin_input(conn, connection, input.len());
+        if turn.is_none() {
+            if let Some(server) = connection.server.http2() {
+                server.http().look_ahead(input);
+            }
+            self.admission.account(conn, connection);
+        }
+        turn
+    }
+
     /// Gives a paused connection its `turn`.
     pub(crate) fn resume_input(&mut self, conn: ConnId, turn: InputTurn) {
         let Some(connection) = self.conns.get_mut(conn.0) else {
@@ -404,13 +424,12 @@ impl Connections {
         self.admission.allow_large_responses(&mut self.conns);
     }
 
-    /// Iterates over the connections that are not being worked on.
+    /// Iterates over all connections.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnId, &ServedConnection)> {
         self.conns.iter().map(|(key, connection)| (ConnId(key), &**connection))
     }
 
-    /// Returns the transport of a connection. After changing it, the caller must call
-    /// [`Connections::account`] and [`Connections::mark_dirty`].
+    /// Returns the transport of a connection. Unlike [`Connections::update`], this does not charge it afterwards.
     #[inline]
     pub(crate) fn server(&mut self, conn: ConnId) -> Option<&mut Transport> {
         self.conns.get_mut(conn.0).map(|connection| &mut connection.server)
@@ -422,18 +441,18 @@ impl Connections {
         self.server(conn)?.http2()
     }
 
-    /// Moves a connection out of the table, so that it and the table can both be borrowed mutably. The caller
-    /// must return it with [`Connections::put_back`].
+    /// Runs `work` with a connection and with the shares of the clients, and then charges the connection for what it holds.
+    /// Returns `None` if the connection has been removed.
     #[inline]
-    pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<ServedConnection>> {
-        self.conns.detach(conn.0)
-    }
-
-    /// Returns a connection to the table and accounts its memory.
-    #[inline]
-    pub(crate) fn put_back(&mut self, conn: ConnId, connection: Box<ServedConnection>) {
-        self.conns.reattach(conn.0, connection);
-        self.account(conn);
+    pub(crate) fn update<T>(
+        &mut self,
+        conn: ConnId,
+        work: impl FnOnce(&mut ServedConnection, &mut Admission) -> T,
+    ) -> Option<T> {
+        let connection = self.conns.get_mut(conn.0)?;
+        let outcome = work(connection, &mut self.admission);
+        self.admission.account(conn, connection);
+        Some(outcome)
     }
 
     /// Stops charging a connection that has closed.
@@ -454,7 +473,7 @@ impl Connections {
 
     /// Charges a connection for what it holds now.
     #[inline]
-    pub(crate) fn account(&mut self, conn: ConnId) {
+    fn account(&mut self, conn: ConnId) {
         if let Some(connection) = self.conns.get_mut(conn.0) {
             self.admission.account(conn, connection);
         }
@@ -474,7 +493,7 @@ impl Connections {
         }
     }
 
-    /// Returns the connections that must give up memory next, if there are any. No connection may be in use.
+    /// Returns the connections that must give up memory next, if there are any.
     #[inline]
     pub(crate) fn choose_victims(&mut self) -> Option<Victims> {
         self.admission.choose_victims(&mut self.conns)

@@ -52,7 +52,7 @@ impl Uploads {
         self.silent_bytes
     }
 
-    /// Finds the silent uploads, unless that has just been done. No connection may be in use.
+    /// Finds the silent uploads, unless that has just been done.
     pub(super) fn check(&mut self, now: Instant, table: &mut Table) {
         if self.checked_at.is_some_and(|at| now < at + CHECK_INTERVAL) {
             return;

@@ -7,7 +7,7 @@ use engine::error::ApiError;
 use engine::replica::view::{MemberStatus, ReadStore, StartupPhase};
 use net::grpc::{Metadata, MethodId};
 
-use super::Dispatcher;
+use super::runner::CallRunner;
 use super::step::Step;
 use crate::authn::Credentials;
 use crate::connections::Transport;
@@ -36,7 +36,7 @@ pub(super) fn needs_catch_up(step: Step<'_>, credentials: &Credentials, status: 
         || (is_report && status.reports_while_waiting(credentials.common_name.as_deref())))
 }
 
-impl Dispatcher {
+impl CallRunner<'_> {
     /// Applies the checks that precede every handler: the state of the member, the restrictions on learners,
     /// the client API version, and the client's request for a leader. Also counts the call under its client
     /// API version. An internal call is part of one that has passed these checks, or belongs to the member
@@ -55,7 +55,7 @@ impl Dispatcher {
         if self.is_stopping && (self.is_suspended || method.has_request_stream()) {
             return Err(ApiError::Stopped);
         }
-        if self.looks_gone() && !is_internal && !method.has_request_stream() {
+        if self.shedding.looks_gone() && !is_internal && !method.has_request_stream() {
             return Err(ApiError::Stuck);
         }
         if is_internal {
@@ -82,7 +82,7 @@ impl Dispatcher {
         let may_be_resumed = (is_shedding || status.is_failing_over) && method.has_request_stream();
         let has_leader =
             if method == Method::Watch { status.has_leader_for_watches() } else { status.leader.is_some() };
-        if !has_leader && (!may_be_resumed || self.open.leader_check.is_leader_lost()) {
+        if !has_leader && (!may_be_resumed || self.resources.leader_check.is_leader_lost()) {
             return Err(ApiError::NoLeader);
         }
         // Such a client would rather fail than read from a member that has fallen behind.
@@ -105,14 +105,18 @@ impl Dispatcher {
             return false;
         }
         // A renewal needs the leader, but no disk.
-        method == Method::Watch || self.looks_gone() || self.is_suspended || store.status().leader.is_none()
+        method == Method::Watch
+            || self.shedding.looks_gone()
+            || self.is_suspended
+            || store.status().leader.is_none()
     }
 
     /// Ends a new call that has not been admitted because of `error`. [`ApiError::Stuck`] stands for a refusal.
     pub(super) fn reject(&mut self, call_key: CallKey, error: ApiError, server: &mut Transport) {
+        let cause = self.shedding.cause();
         match error {
-            ApiError::Stuck => self.open.refuse(call_key, self.shedding.cause(), server),
-            _ => self.open.apply(call_key, StreamAction::fail(error), server),
+            ApiError::Stuck => self.call(call_key, server).refuse(cause),
+            _ => self.call(call_key, server).apply(StreamAction::fail(error)),
         }
     }
 }

@@ -9,6 +9,7 @@ use engine::replica::view::ReadStore;
 use net::grpc::{Event, LocalCall, Status};
 
 use super::Dispatcher;
+use super::runner::CallRunner;
 use crate::audit::{AuditLog, AuditedCall, Auditor};
 use crate::authn::{AuthnResult, Credentials};
 use crate::connections::LocalCaller;
@@ -18,12 +19,12 @@ use crate::route::{Method, ROUTES};
 impl Dispatcher {
     /// Reports all further calls to `log`. The dispatchers of all threads must do so, or none.
     pub fn start_auditing(&mut self, log: Arc<dyn AuditLog>) {
-        self.open.auditor = Some(Box::new(Auditor::new(log)));
+        self.open.resources.auditor = Some(Box::new(Auditor::new(log)));
     }
 
     /// Writes the lines of the audited calls that are still open, because the process is about to exit.
     pub fn audit_open_calls(&mut self) {
-        if let Some(auditor) = &mut self.open.auditor {
+        if let Some(auditor) = &mut self.open.resources.auditor {
             auditor.end_all();
         }
     }
@@ -42,7 +43,7 @@ impl Dispatcher {
         common_name: Option<&str>,
     ) -> Result<LocalCall, Status> {
         let (conn, call) = self.open.connections.open_local(now, path, caller)?;
-        if let Some(auditor) = &mut self.open.auditor {
+        if let Some(auditor) = &mut self.open.resources.auditor {
             auditor.on_http_call(conn, common_name);
         }
         Ok(call)
@@ -58,18 +59,18 @@ impl Dispatcher {
         error: ApiError,
         store: &impl ReadStore,
     ) {
-        let Some(auditor) = &self.open.auditor else { return };
+        let Some(auditor) = &self.open.resources.auditor else { return };
         let mut audited = auditor.begin(None, "/status", remote, common_name);
-        self.name_caller(
-            now,
-            &mut audited,
-            Method::Status,
-            &Credentials::from_parts(token, common_name),
-            store,
-        );
+        if !self.is_suspended {
+            let credentials = Credentials::from_parts(token, common_name);
+            let identified = self.authn.authenticate(now, Method::Status, &credentials, &self.config, store);
+            name_caller(&mut audited, identified, store);
+        }
         audited.finish(Err(error.text()));
     }
+}
 
+impl CallRunner<'_> {
     /// Starts a record if `event` begins a call.
     #[cold]
     pub(super) fn audit_event(
@@ -86,31 +87,23 @@ impl Dispatcher {
             Event::Call { call, method, metadata } => (call, method, metadata, &[][..]),
             Event::Message { .. } | Event::HalfClosed { .. } | Event::Cancelled { .. } => return,
         };
-        let Some(mut auditor) = self.open.auditor.take() else { return };
+        let Some(auditor) = &mut self.resources.auditor else { return };
         let (route, credentials) =
             (&ROUTES[usize::from(id.0)], Credentials::from_call(false, common_name, metadata));
         let mut audited = auditor.begin(Some(conn), route.path, source.remote, common_name.map(Arc::as_ref));
         audited.set_request(route.method, message, self.config.txn_ops_max);
         // The call may be rejected or cancelled before it is authenticated for its handler.
-        self.name_caller(now, &mut audited, route.method, &credentials, store);
-        auditor.insert(CallKey { conn, call }, Box::new(audited));
-        self.open.auditor = Some(auditor);
-    }
-
-    /// Records the caller if that is known without waiting.
-    fn name_caller(
-        &mut self,
-        now: Instant,
-        audited: &mut AuditedCall,
-        method: Method,
-        credentials: &Credentials,
-        store: &impl ReadStore,
-    ) {
-        if !self.is_suspended
-            && let Ok(AuthnResult::Resolved(caller)) =
-                self.authn.authenticate(now, method, credentials, &self.config, store)
-        {
-            audited.set_caller(&caller, store.auth());
+        if !self.is_suspended {
+            let identified = self.authn.authenticate(now, route.method, &credentials, self.config, store);
+            name_caller(&mut audited, identified, store);
         }
+        auditor.insert(CallKey { conn, call }, Box::new(audited));
+    }
+}
+
+/// Records the caller if that has been `identified` without waiting.
+fn name_caller(audited: &mut AuditedCall, identified: Result<AuthnResult, ApiError>, store: &impl ReadStore) {
+    if let Ok(AuthnResult::Resolved(caller)) = identified {
+        audited.set_caller(&caller, store.auth());
     }
 }

@@ -13,8 +13,9 @@ use engine::replica::{Fatal, Replica};
 
 use super::Dispatcher;
 use super::admit::rejection;
+use super::runner::CallRunner;
 use super::step::Step;
-use crate::connections::Transport;
+use crate::connections::{ServedConnection, Transport};
 use crate::forward::{ForwardedRequest, RequestBatch};
 use crate::ids::{CallKey, ConnId};
 use crate::route::{self, Method};
@@ -46,21 +47,24 @@ impl Dispatcher {
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
         self.open.connections.call_stats().advance(now);
-        let Some(mut connection) = self.open.connections.take(frontend) else { return Ok(()) };
-        let (mut outcome, used_units_max) = (Ok(()), self.step_units + BATCH_UNITS_MAX);
-        while outcome.is_ok()
-            && self.step_units < used_units_max
-            && connection.server.frontend().has_room()
-            && let Some((call, request, data)) = batch.pop()
-        {
-            let call_key = CallKey { conn: frontend, call };
-            outcome = self.on_forwarded(now, call_key, request, data, &mut connection.server, replica);
-        }
-        batch.reset_if_empty();
-        self.open.restore(frontend, connection);
-        outcome
+        let outcome = self.serve_connection(frontend, |runner, ServedConnection { server, .. }| {
+            let (mut outcome, used_units_max) = (Ok(()), runner.units.steps + BATCH_UNITS_MAX);
+            while outcome.is_ok()
+                && runner.units.steps < used_units_max
+                && server.frontend().has_room()
+                && let Some((call, request, data)) = batch.pop()
+            {
+                let call_key = CallKey { conn: frontend, call };
+                outcome = runner.on_forwarded(now, call_key, request, data, server, replica);
+            }
+            batch.reset_if_empty();
+            outcome
+        });
+        outcome.unwrap_or(Ok(()))
     }
+}
 
+impl CallRunner<'_> {
     /// Handles one item of a batch from a frontend thread, which has already admitted the call.
     fn on_forwarded(
         &mut self,
@@ -71,7 +75,7 @@ impl Dispatcher {
         server: &mut Transport,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
-        if let Some(auditor) = &mut self.open.auditor
+        if let Some(auditor) = &mut self.resources.auditor
             && let Some(audited) = request.take_audited()
         {
             auditor.insert(call_key, audited);
@@ -90,7 +94,7 @@ impl Dispatcher {
                 let is_serving = !self.is_suspended && replica.status().startup == StartupPhase::Serving;
                 let caller = head.take_caller(replica.auth()).filter(|_| is_serving);
                 frontend.open(id, head, data);
-                if !self.cpu().admits_call(step.source.client) {
+                if !self.admission.cpu.admits_call(step.source.client) {
                     self.postpone(call_key, step.source.client, step.hold_new(), server, replica);
                     return Ok(());
                 }
@@ -134,12 +138,12 @@ impl Dispatcher {
             }
             ForwardedRequest::Cancel => {
                 frontend.on_cancel(id);
-                self.open.release(call_key);
+                self.resources.release(call_key);
                 return Ok(());
             }
         };
-        self.open.charge(call_key, server);
-        self.open.apply(call_key, action, server);
+        self.call(call_key, server).charge();
+        self.call(call_key, server).apply(action);
         Ok(())
     }
 }

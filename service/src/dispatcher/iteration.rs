@@ -32,6 +32,7 @@ use storage::sched::{Scheduler, Task, Wakeup};
 
 use super::{Dispatcher, write_capacity};
 use crate::calls::reads::Reads;
+use crate::calls::resources::CallResources;
 use crate::calls::table::{CallState, ReplyKind, Wait};
 use crate::connections::Transport;
 use crate::ids::ConnId;
@@ -50,8 +51,8 @@ impl Dispatcher {
     pub fn advance_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.handle_local_input(now, replica)?;
         let (capacity, timeout) = (write_capacity(replica), replica.config().request_timeout);
-        let used_units_max = self.step_units + QUEUED_WRITES_UNITS_MAX;
-        while self.step_units < used_units_max
+        let used_units_max = self.units.steps + QUEUED_WRITES_UNITS_MAX;
+        while self.units.steps < used_units_max
             && let Some((call_key, has_expired)) = self.writes.pop(now, capacity, timeout)
         {
             let outcome = if has_expired { Err(ApiError::DeadlineExceeded) } else { Ok(None) };
@@ -72,7 +73,7 @@ impl Dispatcher {
     pub fn serve_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.open.charge_partial_response(replica);
         let partial = replica.writes_mut().partial_write();
-        let client = match partial.and_then(|partial| self.open.calls.find_wait(partial.call?)) {
+        let client = match partial.and_then(|partial| self.open.resources.calls.find_wait(partial.call?)) {
             Some(Wait::Outcome(_, ReplyKind::Write(charges))) => Some(charges.client),
             _ => None,
         };
@@ -137,7 +138,8 @@ impl Dispatcher {
     pub fn finish_view_iteration(&mut self, now: Instant, view: &mut ReadView) -> Wakeup {
         let wakeup = self.finish_iteration(view.scheduler());
         view.set_watermark(self.oldest_pin(now));
-        let may_have_missed_update = view.set_wake_on_publish(self.open.watches.counts().watchers > 0);
+        let may_have_missed_update =
+            view.set_wake_on_publish(self.open.resources.watches.counts().watchers > 0);
         wakeup.or_now(may_have_missed_update || view.has_events())
     }
 
@@ -151,28 +153,28 @@ impl Dispatcher {
         let is_behind = self.oldest_pin(now).is_some_and(|pinned| pinned < revision);
         let is_serving = status.leader.is_some() && status.shedding.is_none();
         let needs_ticks = is_behind || !is_serving || self.open.connections.admission().needs_ticks();
-        self.open.watches.next_tick().or_now(needs_ticks)
+        self.open.resources.watches.next_tick().or_now(needs_ticks)
     }
 
     /// Reports the dispatcher's backlog to the scheduler, and returns when the dispatcher or the scheduler
     /// needs the next iteration.
     pub fn finish_iteration(&mut self, scheduler: &mut Scheduler) -> Wakeup {
         scheduler.set_waiting_calls(Task::Scan, self.reads.ready_count());
-        scheduler.set_backlog(Task::WatchMatch, self.open.watches.has_more());
+        scheduler.set_backlog(Task::WatchMatch, self.open.resources.watches.has_more());
         self.responder.report_backlog(scheduler);
         self.open.connections.allow_large_responses();
         scheduler
             .next_wakeup()
-            .min(self.open.watches.next_wakeup())
+            .min(self.open.resources.watches.next_wakeup())
             .min(self.open.connections.admission().next_wakeup())
-            .or_now(self.has_retried_loads && self.open.calls.loads.has_waiting())
+            .or_now(self.has_retried_loads && self.open.resources.calls.loads.has_waiting())
             .or_now(self.can_resume() || self.open.is_closing() || self.open.connections.has_pending_work())
     }
 
     /// Returns whether the next iteration continues paused connections or postponed calls. A congested frontend thread
     /// does not, and is woken when the replica thread has taken a batch.
     fn can_resume(&self) -> bool {
-        self.open.connections.admission().cpu.has_waiting() && !self.open.is_congested()
+        self.open.connections.admission().cpu.has_waiting() && !self.open.resources.is_congested()
     }
 
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts
@@ -186,7 +188,7 @@ impl Dispatcher {
     pub fn has_pending_work(&self) -> bool {
         self.reads.ready_count() > 0
             || self.can_resume()
-            || self.open.watches.has_more()
+            || self.open.resources.watches.has_more()
             || self.open.connections.local().has_pending_work()
     }
 
@@ -213,7 +215,7 @@ impl Dispatcher {
     ///
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn handle_local_input(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
-        let is_congested = self.open.is_congested();
+        let is_congested = self.open.resources.is_congested();
         self.open.connections.begin_iteration(now, is_congested);
         self.open.continue_closing();
         self.resume_waiting_work(now, store)?;
@@ -236,8 +238,8 @@ impl Dispatcher {
     #[inline]
     fn retry_loads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.has_retried_loads = false;
-        if self.open.calls.loads.has_waiting() {
-            for call in self.open.calls.loads.take_due() {
+        if self.open.resources.calls.loads.has_waiting() {
+            for call in self.open.resources.calls.loads.take_due() {
                 self.has_retried_loads = true;
                 self.on_event(now, Event::Resume { call }, store)?;
             }
@@ -266,11 +268,11 @@ impl Dispatcher {
                     CallState::AwaitingAuth(stream) => stream.is_early,
                     state => matches!(state, CallState::Suspended(_)),
                 };
-                for call_key in self.open.calls.select(is_early) {
+                for call_key in self.open.resources.calls.select(is_early) {
                     self.resume_call(now, call_key, Ok(None), store)?;
                 }
             }
-            self.open.watches.advance(now, store)?;
+            self.open.resources.watches.advance(now, store)?;
             self.open.check_leader(now, self.config.no_leader_timeout, store);
             self.open.wake_watches();
         }
@@ -280,11 +282,11 @@ impl Dispatcher {
     }
 
     pub(super) fn respond_to_reclaim_waiters(&mut self, now: Instant, store: &mut impl ReadStore) {
-        for (call_key, reply) in Reads::take_reclaimed(now, &mut self.open.calls, store) {
+        for (call_key, reply) in Reads::take_reclaimed(now, &mut self.open.resources.calls, store) {
             self.deliver(call_key, reply, store);
         }
-        if let Some(auditor) = &mut self.open.auditor {
-            self.open.calls.awaiting_reclaim().for_each(|(call_key, _)| auditor.on_pending(call_key));
+        if let CallResources { calls, auditor: Some(auditor), .. } = &mut self.open.resources {
+            calls.awaiting_reclaim().for_each(|(call_key, _)| auditor.on_pending(call_key));
         }
     }
 
@@ -327,11 +329,11 @@ impl Dispatcher {
         if let Some(error) = store.status().rejection() {
             self.open.end_where(error, |state| is_waiting(state) || matches!(state, CallState::Watch(_)));
         }
-        if let Err(miss) = self.open.watches.resume(store) {
+        if let Err(miss) = self.open.resources.watches.resume(store) {
             return store.fetch(&miss, CallId::DETACHED).map(|()| false);
         }
         self.is_suspended = false;
-        for call_key in self.open.calls.select(is_waiting) {
+        for call_key in self.open.resources.calls.select(is_waiting) {
             self.resume_call(now, call_key, Ok(None), store)?;
         }
         Ok(true)

@@ -8,13 +8,15 @@
 //! The dispatcher only decides the order of steps; its components hold the state. This file has the type and
 //! its interface to the tasks of the event loop. `admit` checks a new call, `forwarded` receives one from a
 //! frontend thread, `serve` takes it from there to its response, `resume` continues it after a wait, and `iteration`
-//! lists the steps that run in every iteration.
+//! lists the steps that run in every iteration. The steps of a call run on the handle in `runner`, which cannot reach the
+//! table of connections.
 
 mod admit;
 mod audit;
 mod forwarded;
 mod iteration;
 mod resume;
+mod runner;
 mod serve;
 mod shedding;
 mod step;
@@ -34,6 +36,7 @@ use net::h2::ConnectionError;
 use crate::authn::passwords::{PasswordJob, PasswordQueue};
 use crate::authn::{Authenticator, AuthnResult, Credentials, RootCheck};
 use crate::calls::lifecycle::OpenCalls;
+use crate::calls::open_call::OpenCall;
 use crate::calls::pins::Pin;
 use crate::calls::reads::Reads;
 use crate::calls::responder::Responder;
@@ -41,12 +44,12 @@ use crate::calls::table::{CallState, ReplyKind, Wait};
 use crate::calls::unreported::UnreportedRevisions;
 use crate::config::{Config, WallClock};
 use crate::connections::{Connections, Delegation, LocalCaller, MemberCall, ServedConnection, Transport};
+use crate::dispatcher::runner::WorkUnits;
 use crate::dispatcher::shedding::Shedding;
 pub use crate::dispatcher::shedding::holds_handshake;
 use crate::error::RpcError;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
-use crate::limits::cpu::CpuShares;
 use crate::limits::writes::WriteQueue;
 use crate::route::Method;
 use crate::rpc::concurrency::cancel::CancelToken;
@@ -99,15 +102,10 @@ pub struct Dispatcher {
     unreported: UnreportedRevisions,
     shedding: Shedding,
     counters: Counters,
-    /// The units of work that decoding has taken since they were last charged.
-    decode_units: u32,
-    /// The units of work that the steps of forwarded and resumed calls have taken so far.
-    step_units: u64,
+    units: WorkUnits,
     /// Whether this iteration has retried calls after a cache miss. They may have started no load, whose completion
     /// would cause the next iteration.
     has_retried_loads: bool,
-    /// See [`Dispatcher::decoded_units`].
-    decoded_units: u64,
     /// Lock and Election calls that the event loop has not taken yet.
     concurrency_calls: VecDeque<ConcurrencyCall>,
     /// Whether the store is being replaced; see [`Dispatcher::suspend`].
@@ -121,21 +119,19 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// Creates the dispatcher of the replica thread, with no connections.
     pub fn new(config: Config) -> Dispatcher {
-        let reads = Reads::default();
+        let (open, reads) = (OpenCalls::new(&config), Reads::default());
         Dispatcher {
-            open: OpenCalls::new(&config),
-            responder: Responder::new(reads.pins().clone()),
+            responder: Responder::new(reads.pins().clone(), open.connections.shared_call_stats()),
+            open,
             reads,
             authn: Authenticator::new(&config),
             passwords: PasswordQueue::default(),
-            step_units: 0,
             writes: WriteQueue::new(config.input_units),
             unreported: UnreportedRevisions::default(),
             shedding: Shedding::default(),
             counters: Counters::default(),
-            decode_units: 0,
+            units: WorkUnits::default(),
             has_retried_loads: false,
-            decoded_units: 0,
             concurrency_calls: VecDeque::new(),
             is_suspended: false,
             startup: StartupPhase::Starting,
@@ -147,7 +143,7 @@ impl Dispatcher {
     /// Makes this the dispatcher of a frontend thread, which forwards the calls that need the replica. The
     /// replica thread must call [`Connections::accept_frontend`] for it.
     pub fn start_forwarding(&mut self) {
-        self.open.forwarder.get_or_insert_default();
+        self.open.resources.forwarder.get_or_insert_default();
     }
 
     /// Returns the settings.
@@ -170,10 +166,6 @@ impl Dispatcher {
         &mut self.open.connections
     }
 
-    fn cpu(&mut self) -> &mut CpuShares {
-        &mut self.open.connections.admission_mut().cpu
-    }
-
     /// Returns whether the member must look to its clients as if it had exited, because it cannot serve them with a
     /// full disk. That is what etcd does, and some clients and load balancers move on for nothing else.
     ///
@@ -185,11 +177,11 @@ impl Dispatcher {
 
     /// Returns the figures for the metrics.
     pub fn stats(&self) -> Stats<'_> {
-        let waiters = self.open.calls.awaiting_reclaim();
+        let waiters = self.open.resources.calls.awaiting_reclaim();
         Stats {
             counters: &self.counters,
-            watches: self.open.watches.counts(),
-            watch_events: self.open.watches.events_sent(),
+            watches: self.open.resources.watches.counts(),
+            watch_events: self.open.resources.watches.events_sent(),
             encode_buffer_bytes: self.responder.scratch_capacity(),
             open_reads: self.reads.pins().count(),
             pending_defragments: waiters.filter(|(_, waiter)| waiter.response.is_none()).count(),
@@ -205,12 +197,12 @@ impl Dispatcher {
         Usage {
             accounted_bytes: self.open.connections.admission().accounted_bytes(),
             forwarded_calls: self.open.connections.iter().map(forwarded_calls).sum(),
-            open_calls: self.open.calls.len(),
-            states: self.open.calls.count_by_state(),
-            waiting_calls: self.open.calls.wait_count(),
+            open_calls: self.open.resources.calls.len(),
+            states: self.open.resources.calls.count_by_state(),
+            waiting_calls: self.open.resources.calls.wait_count(),
             ready_scans: self.reads.ready_count(),
-            streamed_responses: self.open.calls.responding().len(),
-            watchers: self.open.watches.counts().watchers,
+            streamed_responses: self.open.resources.calls.responding().len(),
+            watchers: self.open.resources.watches.counts().watchers,
             oldest_pin: self.reads.pins().oldest(),
         }
     }
@@ -218,13 +210,13 @@ impl Dispatcher {
     /// Returns the units of work that clients have been charged so far for their input, for the steps of calls that
     /// were forwarded or have waited, and for applying their writes. The scheduler accounts for all other work.
     pub fn charged_units(&self) -> u64 {
-        self.open.connections.admission().input_units() + self.step_units + self.writes.charged_units()
+        self.open.connections.admission().input_units() + self.units.steps + self.writes.charged_units()
     }
 
     /// Returns the units of work that decoding requests has taken so far, whether or not a client was charged
     /// for it. The simulator derives the length of an iteration from it. Only builds with debug assertions count.
     pub fn decoded_units(&self) -> u64 {
-        self.decoded_units
+        self.units.decoded
     }
 
     /// Keeps `revision` from being reclaimed until the result is dropped.
@@ -262,10 +254,9 @@ impl Dispatcher {
     ///
     /// Returns [`ConnectionError`] if the connection itself has timed out. The caller must close it.
     pub fn handle_timeout(&mut self, now: Instant, conn: ConnId) -> Result<(), ConnectionError> {
-        let Some(mut connection) = self.open.connections.take(conn) else { return Ok(()) };
-        let outcome = connection.server.handle_timeout(now);
-        self.open.restore(conn, connection);
-        outcome.map(drop)
+        let outcome =
+            self.open.with_connection(conn, |connection, _, _| connection.server.handle_timeout(now));
+        outcome.transpose().map(drop)
     }
 
     /// Fails the local calls whose deadline has passed. The event loop calls this on every timer tick.
@@ -326,7 +317,7 @@ impl Dispatcher {
             self.open.connections.open_local(now, "/etcdserverpb.Maintenance/HashKV", LocalCaller::Member);
         let (conn, call) = opened.expect("the method is in the route table");
         let call_key = CallKey { conn, call: LOCAL_CALL_ID };
-        let started = self.open.calls.wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| {
+        let started = self.open.resources.calls.wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| {
             if self.is_suspended {
                 return Err(ApiError::Reopening);
             }
@@ -341,7 +332,7 @@ impl Dispatcher {
 
     /// Returns whether [`Dispatcher::poll_requests`] would return a batch.
     pub fn has_requests(&self) -> bool {
-        self.open.forwarder.as_ref().is_some_and(Forwarder::has_requests)
+        self.open.resources.forwarder.as_ref().is_some_and(Forwarder::has_requests)
     }
 
     /// Exchanges the empty `batch` for the next one that must be passed to [`Dispatcher::handle_requests`] on
@@ -351,7 +342,7 @@ impl Dispatcher {
     ///
     /// Panics if `batch` is not empty.
     pub fn poll_requests(&mut self, batch: &mut RequestBatch) -> bool {
-        self.open.forwarder.as_mut().is_some_and(|forwarder| forwarder.poll(batch))
+        self.open.resources.forwarder.as_mut().is_some_and(|forwarder| forwarder.poll(batch))
     }
 
     /// Copies the responses in a batch from the replica thread to their clients, and leaves the batch empty.
@@ -372,20 +363,19 @@ impl Dispatcher {
     /// Returns the next password job. The event loop takes one only when it can run it, so that no work is
     /// done for a call that has ended. It passes the result to [`Dispatcher::on_password`].
     pub fn poll_password(&mut self) -> Option<PasswordJob> {
-        self.passwords.pop(|call_key| self.open.calls.get(call_key).is_some())
+        self.passwords.pop(|call_key| self.open.resources.calls.get(call_key).is_some())
     }
 
     /// Returns the next Lock or Election call to run.
     pub fn poll_concurrency_call(&mut self) -> Option<ConcurrencyCall> {
         let mut call = self.concurrency_calls.pop_front()?;
         // The request borrowed its connection while it was handled, so its credentials can be read only now.
-        if let Some(mut connection) = self.open.connections.take(call.call_key.conn) {
+        self.open.connections.update(call.call_key.conn, |connection, _| {
             call.delegation.add_credentials(connection.credentials(call.call_key.call));
-            self.open.connections.put_back(call.call_key.conn, connection);
-        }
+        });
         // A contender writes its key first, and may then wait for ever.
         if let (Method::Lock | Method::ElectionCampaign, Some(auditor)) =
-            (call.method, &mut self.open.auditor)
+            (call.method, &mut self.open.resources.auditor)
         {
             auditor.on_pending(call.call_key);
         }
@@ -395,11 +385,11 @@ impl Dispatcher {
     /// Sends an encoded response message for a Lock or Election call. `Observe` sends any number of them.
     pub fn send_concurrency_response(&mut self, call: &ConcurrencyCall, message: Vec<u8>) {
         let call_key = call.call_key;
-        self.open.audit_status(call_key, &Status::OK);
-        self.open.with_call(call_key, |open, server| {
+        self.open.resources.audit_status(call_key, &Status::OK);
+        self.open.with_call(call_key, |OpenCall { server, resources, .. }| {
             server.send_message(call_key.call, |out| out.extend(message));
             if let (Method::ElectionObserve, Some(CallState::Concurrency { guard, .. })) =
-                (call.method, open.calls.get(call_key))
+                (call.method, resources.calls.get(call_key))
             {
                 guard.set_writable(false);
                 server.want_writable(call_key.call);
@@ -420,7 +410,7 @@ impl Dispatcher {
         if call.method == Method::ElectionObserve
             && RpcError::new(status.code, status.message.clone()).is_denial()
         {
-            self.open.audit_status(call.call_key, &status);
+            self.open.resources.audit_status(call.call_key, &status);
             status = Status::OK;
         }
         self.open.end(call.call_key, &status);

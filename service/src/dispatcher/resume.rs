@@ -24,8 +24,7 @@ impl Dispatcher {
     /// Sends `reply` to a call, if the call is still open.
     #[inline]
     pub(super) fn deliver(&mut self, call_key: CallKey, reply: Reply, store: &impl ReadStore) {
-        self.open
-            .with_call(call_key, |open, server| self.responder.reply(call_key, reply, open, server, store));
+        self.open.with_call(call_key, |call| self.responder.reply(call, reply, store));
     }
 
     /// Handles an event from the replica by responding to or resuming the call that was waiting for it.
@@ -45,7 +44,7 @@ impl Dispatcher {
             Event::Failed { call, error } => (call, Err(error), None, WriteTimings::default()),
             Event::Lease { call, times } => (call, Ok(None), Some(times), WriteTimings::default()),
         };
-        let Some(wait) = self.open.calls.end_wait(id) else { return Ok(()) };
+        let Some(wait) = self.open.resources.calls.end_wait(id) else { return Ok(()) };
         let call_key = wait.call_key();
         let stages =
             self.open.connections.server(call_key.conn).and_then(|server| server.timings(call_key.call));
@@ -63,8 +62,8 @@ impl Dispatcher {
             Wait::Resume(_) => return self.resume_call(now, call_key, result.map(|_| lease_reply), store),
             Wait::Renewal(_, number) => {
                 let outcome = result.map(|_| lease_reply);
-                return self.with_connection(call_key, |dispatcher, connection| {
-                    dispatcher.stream(now, call_key, store).resume_renewal(
+                return self.serve_call(call_key, |runner, connection| {
+                    runner.stream(now, call_key, store).resume_renewal(
                         number,
                         outcome,
                         &mut connection.server,
@@ -72,8 +71,8 @@ impl Dispatcher {
                 });
             }
             Wait::WatchRequests(_) => {
-                return self.with_connection(call_key, |dispatcher, connection| {
-                    dispatcher
+                return self.serve_call(call_key, |runner, connection| {
+                    runner
                         .stream(now, call_key, store)
                         .resume_watch(result.map(drop), &mut connection.server);
                     Ok(())
@@ -97,7 +96,7 @@ impl Dispatcher {
                 let waiter = ReclaimWaiter { compacted, response, since: now };
                 let state = CallState::AwaitingReclaim(Box::new(waiter));
                 // The call may have ended while the compaction was being applied.
-                self.open.with_call(call_key, |open, _| open.calls.insert(call_key, state));
+                self.open.with_call(call_key, |call| call.resources.calls.insert(call_key, state));
                 self.respond_to_reclaim_waiters(now, store);
                 return Ok(());
             }
@@ -124,7 +123,7 @@ impl Dispatcher {
         outcome: Result<Option<Option<LeaseTimes>>, ApiError>,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        match self.open.calls.get(call_key) {
+        match self.open.resources.calls.get(call_key) {
             // The call has ended in the meantime.
             None => return Ok(()),
             Some(&CallState::Scanning { client, .. }) => {
@@ -135,17 +134,17 @@ impl Dispatcher {
                 return self.responder.on_loaded(now, call_key, &mut self.open, store);
             }
             Some(CallState::KeepAlive(_) | CallState::AwaitingAuth(_)) => {
-                return self.with_connection(call_key, |dispatcher, connection| {
-                    dispatcher.stream(now, call_key, store).resume(outcome.map(drop), &mut connection.server)
+                return self.serve_call(call_key, |runner, connection| {
+                    runner.stream(now, call_key, store).resume(outcome.map(drop), &mut connection.server)
                 });
             }
             Some(_) => {}
         }
-        let mut request = match self.open.calls.take(call_key) {
+        let mut request = match self.open.resources.calls.take(call_key) {
             Some(CallState::Held(request) | CallState::Suspended(request)) => request,
             state => unreachable!("a call in state {state:?} was resumed"),
         };
-        self.with_connection(call_key, |dispatcher, connection| {
+        self.serve_call(call_key, |runner, connection| {
             let client = connection.client(call_key.call);
             match outcome {
                 Ok(reply) => request.stage = reply.map_or(request.stage, Stage::LeaseTimes),
@@ -154,15 +153,15 @@ impl Dispatcher {
                     if error == ApiError::Timeout && is_checked_reconfiguration(request.method, store) {
                         error = ApiError::UnhealthyCluster;
                     }
-                    dispatcher.conclude(call_key, error.into(), &mut connection.server, store);
+                    runner.conclude(call_key, error.into(), &mut connection.server, store);
                     return Ok(());
                 }
             }
             // A write that has got its turn must take the room that is free for it.
-            if request.stage == Stage::Proposing || dispatcher.cpu().admits_call(client) {
-                return dispatcher.continue_call(now, call_key, &request, connection, store);
+            if request.stage == Stage::Proposing || runner.admission.cpu.admits_call(client) {
+                return runner.continue_call(now, call_key, &request, connection, store);
             }
-            dispatcher.postpone(call_key, client, request, &mut connection.server, store);
+            runner.postpone(call_key, client, request, &mut connection.server, store);
             Ok(())
         })
     }
@@ -174,7 +173,7 @@ impl Dispatcher {
         now: Instant,
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
-        while let Some(resumed) = self.cpu().pop() {
+        while let Some(resumed) = self.open.connections.admission_mut().cpu.pop() {
             let call_key = match resumed {
                 Resumed::Call(call_key) => call_key,
                 Resumed::Input(conn, turn) => {
@@ -182,13 +181,11 @@ impl Dispatcher {
                     continue;
                 }
             };
-            match self.open.calls.take(call_key) {
+            match self.open.resources.calls.take(call_key) {
                 None => {}
-                Some(CallState::Ready(request)) => {
-                    self.with_connection(call_key, |dispatcher, connection| {
-                        dispatcher.continue_call(now, call_key, &request, connection, store)
-                    })?
-                }
+                Some(CallState::Ready(request)) => self.serve_call(call_key, |runner, connection| {
+                    runner.continue_call(now, call_key, &request, connection, store)
+                })?,
                 Some(state) => unreachable!("a call in state {state:?} has waited for its share"),
             }
         }
@@ -208,12 +205,12 @@ impl Dispatcher {
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
         let PasswordResult { call_key, outcome } = result;
-        let request = match self.open.calls.take(call_key) {
+        let request = match self.open.resources.calls.take(call_key) {
             None => return Ok(()),
             Some(CallState::Password(request)) => request,
             Some(state) => unreachable!("a call in state {state:?} has run a password job"),
         };
-        self.with_connection(call_key, |dispatcher, connection| {
+        self.serve_call(call_key, |runner, connection| {
             // The password job has already limited the rate of these writes, so they do not wait again.
             let (method, source) = (request.method, connection.source(call_key.call));
             let step = Step {
@@ -222,20 +219,15 @@ impl Dispatcher {
                 ..Step::new(now, call_key, method, &[], source)
             };
             let credentials = connection.credentials(call_key.call);
-            let outcome = match dispatcher.authn.reauthenticate(
-                now,
-                step.method,
-                &credentials,
-                &dispatcher.config,
-                replica,
-            ) {
-                Ok(caller) => {
-                    let action = rpc::auth::on_password(*request, outcome, Header::current(replica));
-                    dispatcher.carry_out(step, &caller, action, replica)?.expect("the handler awaits nothing")
-                }
-                Err(error) => error.into(),
-            };
-            dispatcher.conclude(call_key, outcome, &mut connection.server, replica);
+            let outcome =
+                match runner.authn.reauthenticate(now, step.method, &credentials, runner.config, replica) {
+                    Ok(caller) => {
+                        let action = rpc::auth::on_password(*request, outcome, Header::current(replica));
+                        runner.carry_out(step, &caller, action, replica)?.expect("the handler awaits nothing")
+                    }
+                    Err(error) => error.into(),
+                };
+            runner.conclude(call_key, outcome, &mut connection.server, replica);
             Ok(())
         })
     }

@@ -24,10 +24,11 @@ use net::pb::wire::Malformed;
 use storage::sched::BYTES_PER_UNIT;
 
 use super::admit::{needs_catch_up, rejection};
+use super::runner::CallRunner;
 use super::step::{Outcome, Step};
 use super::{ConcurrencyCall, Dispatcher, write_capacity};
 use crate::authn::{AuthnResult, Caller, Credentials};
-use crate::calls::streams::StreamStep;
+use crate::calls::open_call::OpenCall;
 use crate::calls::table::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
 use crate::connections::{Delegation, ServedConnection, Transport};
 use crate::forward::CallHead;
@@ -78,23 +79,18 @@ impl Dispatcher {
         store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
         self.open.connections.call_stats().advance(now);
-        let Some(mut connection) = self.open.connections.take(conn) else { return Ok(Ok(())) };
-        let Some(turn) =
-            self.open.connections.admission_mut().begin_input(conn, &mut connection, input.len())
-        else {
-            if let Some(server) = connection.server.http2() {
-                server.http().look_ahead(input);
-            }
-            self.open.connections.put_back(conn, connection);
-            return Ok(Ok(()));
-        };
-        let outcome = self.poll_events(now, conn, &mut connection, input, store);
-        self.open.connections.admission_mut().end_input(now, conn, &mut connection, turn);
-        self.open.restore(conn, connection);
+        let Some(turn) = self.open.connections.begin_input(conn, input) else { return Ok(Ok(())) };
+        let outcome = self.serve_connection(conn, |runner, connection| {
+            let outcome = runner.poll_events(now, conn, connection, input, store);
+            runner.admission.end_input(now, conn, connection, turn);
+            outcome
+        });
         self.open.balance_memory();
-        outcome
+        outcome.expect("the connection has just got a turn")
     }
+}
 
+impl CallRunner<'_> {
     /// Handles the gRPC events in `input`, and charges each of them, until the connection has no units left.
     fn poll_events(
         &mut self,
@@ -117,7 +113,7 @@ impl Dispatcher {
                 Ok(None) => return Ok(Ok(())),
                 Err(error) => return Ok(Err(error)),
             };
-            if self.open.auditor.is_some() && !*is_internal {
+            if self.resources.auditor.is_some() && !*is_internal {
                 self.audit_event(now, conn, &source, common_name.as_ref(), &event, store);
             }
             match event {
@@ -155,17 +151,17 @@ impl Dispatcher {
                     }
                     // Each message of a stream is authenticated, so this only finds the name to report.
                     let users = (!self.is_suspended).then_some(&*store);
-                    let identity = self.authn.identify(now, method, credentials, &self.config, users);
+                    let identity = self.authn.identify(now, method, credentials, self.config, users);
                     identity.authenticated.iter().for_each(|(caller, _)| user_label.prepare(caller));
                     user_label.apply(server, call);
                     match admitted {
                         Err(error) => self.reject(call_key, error, server),
-                        Ok(()) if self.open.forwarder.is_some() && method != Method::Watch => {
-                            self.open.forward(call_key, head, identity, None);
+                        Ok(()) if self.resources.forwarder.is_some() && method != Method::Watch => {
+                            self.resources.forward(call_key, head, identity, None);
                         }
                         Ok(()) => self.stream(now, call_key, store).open(method, identity.credentials),
                     }
-                    self.open.charge(call_key, server);
+                    self.call(call_key, server).charge();
                 }
                 grpc::Event::Message { call, method, .. }
                     if self.refuses_stream(CallKey { conn, call }, route::method_of(method), store) =>
@@ -176,15 +172,15 @@ impl Dispatcher {
                     let call_key = CallKey { conn, call };
                     let action = self.stream(now, call_key, store).on_message(message)?;
                     set_slowed(server, call, slowed_by);
-                    self.open.charge(call_key, server);
-                    self.open.apply(call_key, action, server);
+                    self.call(call_key, server).charge();
+                    self.call(call_key, server).apply(action);
                 }
                 grpc::Event::HalfClosed { call } => {
                     let call_key = CallKey { conn, call };
                     let action = self.stream(now, call_key, store).on_half_close();
-                    self.open.apply(call_key, action, server);
+                    self.call(call_key, server).apply(action);
                 }
-                grpc::Event::Cancelled { call } => self.open.release(CallKey { conn, call }),
+                grpc::Event::Cancelled { call } => self.resources.release(CallKey { conn, call }),
             }
             let units = self.take_request_units();
             let output_units = (server.output_position() - output_before) / BYTES_PER_UNIT;
@@ -199,7 +195,7 @@ impl Dispatcher {
     #[inline]
     fn take_request_units(&mut self) -> u32 {
         REQUEST_UNITS
-            .saturating_add(std::mem::take(&mut self.decode_units))
+            .saturating_add(std::mem::take(&mut self.units.uncharged))
             .saturating_add(self.authn.take_work())
     }
 
@@ -207,8 +203,8 @@ impl Dispatcher {
     #[inline]
     pub(super) fn charge_step(&mut self, client: ClientId, bytes: usize) {
         let units = u64::from(self.take_request_units()) + (bytes / BYTES_PER_UNIT) as u64;
-        self.step_units += units;
-        self.cpu().charge(client, units);
+        self.units.steps += units;
+        self.admission.cpu.charge(client, units);
     }
 
     /// Classifies a request, and notes the work of decoding it.
@@ -223,9 +219,9 @@ impl Dispatcher {
             Ok(request) => request.work_units(message.len()),
             Err(_) => (message.len() / MALFORMED_BYTES_PER_UNIT) as u32,
         };
-        self.decode_units = self.decode_units.saturating_add(units);
+        self.units.uncharged = self.units.uncharged.saturating_add(units);
         if cfg!(debug_assertions) {
-            self.decoded_units += u64::from(REQUEST_UNITS) + u64::from(units);
+            self.units.decoded += u64::from(REQUEST_UNITS) + u64::from(units);
         }
         request
     }
@@ -248,9 +244,9 @@ impl Dispatcher {
                 // forwarded, because the errors of authentication and of the quota take precedence.
                 let is_validated = matches!(&request, ReplicaRequest::Txn { txn, .. } if validate::check_txn(txn, txn_ops_max).is_ok());
                 let users = (!self.is_suspended).then_some(&*store);
-                let identity = self.authn.identify(step.now, step.method, credentials, &self.config, users);
+                let identity = self.authn.identify(step.now, step.method, credentials, self.config, users);
                 identity.authenticated.iter().for_each(|(caller, _)| on_caller(caller));
-                self.open.forward(step.call_key, head, identity, Some((step.message, is_validated)));
+                self.resources.forward(step.call_key, head, identity, Some((step.message, is_validated)));
                 Ok(Outcome::Waiting(None))
             }
             (request, _) => self.authenticate_and_run(step, &credentials, request, store, on_caller),
@@ -278,10 +274,10 @@ impl Dispatcher {
             if credentials.is_member() {
                 return Ok(ApiError::Reopening.into());
             }
-            self.open.calls.insert(call_key, CallState::Suspended(step.hold_new()));
+            self.resources.calls.insert(call_key, CallState::Suspended(step.hold_new()));
             return Ok(Outcome::Waiting(None));
         }
-        match self.authn.authenticate(now, method, credentials, &self.config, store) {
+        match self.authn.authenticate(now, method, credentials, self.config, store) {
             Ok(AuthnResult::Resolved(caller)) => {
                 on_caller(&caller);
                 self.run(step, &caller, request, store)
@@ -307,7 +303,7 @@ impl Dispatcher {
         request: Result<Request<'_>, Malformed>,
         store: &mut impl ReadStore,
     ) -> Result<Outcome, Fatal> {
-        if let Some(audited) = self.open.audited(step.call_key) {
+        if let Some(audited) = self.resources.audited(step.call_key) {
             audited.set_caller(caller, store.auth());
         }
         let freshness = step.freshness(&request);
@@ -331,7 +327,7 @@ impl Dispatcher {
         step.is_current |= must_wait;
         loop {
             let Step { now, stage, is_current, .. } = step;
-            let context = Context { now, caller, config: &self.config, stage, is_current };
+            let context = Context { now, caller, config: self.config, stage, is_current };
             let action = match &mut request {
                 Request::Read(read) => rpc::kv::read(&context, read, store),
                 Request::ForReplica(request) => {
@@ -381,7 +377,7 @@ impl Dispatcher {
         {
             return Ok(Some(Outcome::Refused));
         }
-        let calls = &mut self.open.calls;
+        let calls = &mut self.resources.calls;
         let state = match action {
             Err(HandlerStop::Rejected(error)) => return Ok(Some(error.into())),
             Ok(Action::Reply(Reply::HealthWatch(_))) if self.is_stopping => {
@@ -472,7 +468,7 @@ impl Dispatcher {
         replica: &mut Replica,
     ) -> Option<Outcome> {
         let Step { now, call_key, message, stage, .. } = step;
-        let calls = &mut self.open.calls;
+        let calls = &mut self.resources.calls;
         let request;
         let write = match submission {
             Submission::Write(write) => write,
@@ -548,13 +544,14 @@ impl Dispatcher {
     ) {
         let progress = match outcome {
             Outcome::Reply(reply) => {
-                return self.responder.reply(call_key, reply, &mut self.open, server, store);
+                let call = &mut OpenCall { key: call_key, server, resources: self.resources };
+                return self.responder.reply(call, reply, store);
             }
             Outcome::Refused => {
                 return self.reject(call_key, store.status().rejection().unwrap_or(ApiError::Stuck), server);
             }
             Outcome::Waiting(slowed_by) => {
-                self.open.charge(call_key, server);
+                self.call(call_key, server).charge();
                 set_slowed(server, call_key.call, slowed_by);
                 CallProgress::Waited
             }
@@ -578,8 +575,8 @@ impl Dispatcher {
         server: &mut Transport,
         store: &impl ReadStore,
     ) {
-        self.open.calls.insert(call_key, CallState::Ready(request));
-        self.cpu().postpone(client, call_key);
+        self.resources.calls.insert(call_key, CallState::Ready(request));
+        self.admission.cpu.postpone(client, call_key);
         self.conclude(call_key, Outcome::Waiting(Some(Resource::EventLoop)), server, store);
     }
 
@@ -598,7 +595,7 @@ impl Dispatcher {
         let (credentials, output_before) =
             (connection.credentials(call_key.call), connection.server.output_position());
         let outcome = if !is_new {
-            match self.authn.reauthenticate(now, method, &credentials, &self.config, store) {
+            match self.authn.reauthenticate(now, method, &credentials, self.config, store) {
                 Ok(caller) => {
                     let request = self.classify(method, message);
                     self.run(step, &caller, request, store)?
@@ -617,36 +614,5 @@ impl Dispatcher {
             message.len() + connection.server.output_position().saturating_sub(output_before),
         );
         Ok(())
-    }
-
-    /// Runs `work` with the connection of a call. Does nothing if the call or the connection has ended.
-    pub(super) fn with_connection(
-        &mut self,
-        call_key: CallKey,
-        work: impl FnOnce(&mut Dispatcher, &mut ServedConnection) -> Result<(), Fatal>,
-    ) -> Result<(), Fatal> {
-        let Some(mut connection) = self.open.connections.take(call_key.conn) else { return Ok(()) };
-        let outcome =
-            if connection.server.is_live(call_key.call) { work(self, &mut connection) } else { Ok(()) };
-        self.open.restore(call_key.conn, connection);
-        outcome
-    }
-
-    pub(super) fn stream<'a, S>(
-        &'a mut self,
-        now: Instant,
-        call_key: CallKey,
-        store: &'a mut S,
-    ) -> StreamStep<'a, S> {
-        StreamStep {
-            now,
-            call_key,
-            open: &mut self.open,
-            authn: &mut self.authn,
-            config: &self.config,
-            store,
-            is_suspended: self.is_suspended,
-            units: &mut self.decode_units,
-        }
     }
 }

@@ -98,8 +98,8 @@ impl Shedding {
         self.spared.contains(&call_key.map_key())
     }
 
-    /// Acts on the current `cause` of the replica. The dispatcher calls this in every iteration, while no
-    /// connection is in use. `is_suspended` is whether the store is being replaced.
+    /// Acts on the current `cause` of the replica. The dispatcher calls this in every iteration. `is_suspended` is
+    /// whether the store is being replaced.
     #[inline]
     pub(crate) fn advance(
         &mut self,
@@ -121,11 +121,11 @@ impl Shedding {
     pub(crate) fn end_forwarded_calls(&mut self, open: &mut OpenCalls) {
         let Some(cause) = self.cause else { return };
         self.stop_sparing(cause, open);
-        for call_key in open.calls.select(|state| matches!(state, CallState::Forwarded(_))) {
+        for call_key in open.resources.calls.select(|state| matches!(state, CallState::Forwarded(_))) {
             end_overdue_call(call_key, cause, open);
         }
         // A full backlog would keep this thread from reading its connections.
-        open.forwarder.iter_mut().for_each(Forwarder::purge);
+        open.resources.forwarder.iter_mut().for_each(Forwarder::purge);
     }
 
     #[cold]
@@ -156,7 +156,7 @@ impl Shedding {
 
     fn begin_sparing(&mut self, now: Instant, open: &mut OpenCalls) {
         self.spared_until = Some(now + SPARING_PERIOD);
-        let calls = open.calls.select(|_| true).into_iter();
+        let calls = open.resources.calls.select(|_| true).into_iter();
         self.spared = calls.filter(|call_key| can_spare(*call_key, open)).map(CallKey::map_key).collect();
     }
 
@@ -170,7 +170,7 @@ impl Shedding {
 
     /// Ends the calls that another member can take over at once.
     fn end_waiting_calls(&self, cause: StuckCause, open: &mut OpenCalls) {
-        for call_key in open.calls.select(|_| true) {
+        for call_key in open.resources.calls.select(|_| true) {
             if !self.spares(call_key) {
                 self.end_waiting_call(call_key, cause, open);
             }
@@ -178,14 +178,14 @@ impl Shedding {
     }
 
     fn end_waiting_call(&self, call_key: CallKey, cause: StuckCause, open: &mut OpenCalls) {
-        match open.calls.get(call_key) {
+        match open.resources.calls.get(call_key) {
             Some(
                 CallState::Held(_)
                 | CallState::Suspended(_)
                 | CallState::Ready(_)
                 | CallState::Password(_)
                 | CallState::AwaitingAuth(_),
-            ) => _ = open.with_call(call_key, |open, server| open.refuse(call_key, Some(cause), server)),
+            ) => _ = open.with_call(call_key, |call| call.refuse(Some(cause))),
             Some(CallState::KeepAlive(_) | CallState::HealthWatch(_)) if !self.looks_gone() => {}
             Some(CallState::Watch(_) | CallState::KeepAlive(_) | CallState::HealthWatch(_)) => {
                 seeded!(KeepStreamsWhileShedding, return);
@@ -214,16 +214,17 @@ impl Shedding {
         }
         for id in std::mem::take(&mut self.waits) {
             // The wait itself stays, because the outcome of a write must still leave the budget for proposals.
-            if let Some(call_key) = open.calls.find_wait(id).map(Wait::call_key)
+            if let Some(call_key) = open.resources.calls.find_wait(id).map(Wait::call_key)
                 && !self.spares(call_key)
             {
                 end_overdue_call(call_key, cause, open);
             }
         }
         let timed_out = RpcError::with_cause(ApiError::TimeoutStuck, cause).into();
-        let waiters: Vec<CallKey> = open.calls.awaiting_reclaim().map(|(call_key, _)| call_key).collect();
+        let waiters: Vec<CallKey> =
+            open.resources.calls.awaiting_reclaim().map(|(call_key, _)| call_key).collect();
         waiters.into_iter().filter(|_| cause.is_disk()).for_each(|call_key| open.end(call_key, &timed_out));
-        self.waits.extend(open.calls.wait_ids());
+        self.waits.extend(open.resources.calls.wait_ids());
         self.passed_at = Some(now);
     }
 }
@@ -240,13 +241,11 @@ fn can_spare(call_key: CallKey, open: &mut OpenCalls) -> bool {
 }
 
 fn notify_health_watchers(is_serving: bool, open: &mut OpenCalls) {
-    for call_key in open.calls.select(|state| matches!(state, CallState::HealthWatch(_))) {
-        if let Some(CallState::HealthWatch(watch)) = open.calls.get_mut(call_key)
+    for call_key in open.resources.calls.select(|state| matches!(state, CallState::HealthWatch(_))) {
+        if let Some(CallState::HealthWatch(watch)) = open.resources.calls.get_mut(call_key)
             && let Some(message) = watch.update(is_serving)
         {
-            open.with_call(call_key, |open, server| {
-                open.apply(call_key, StreamAction::Message(message), server)
-            });
+            open.with_call(call_key, |call| call.apply(StreamAction::Message(message)));
         }
     }
 }
@@ -259,9 +258,9 @@ fn end_overdue_call(call_key: CallKey, cause: StuckCause, open: &mut OpenCalls) 
     {
         return;
     }
-    match open.calls.get(call_key) {
+    match open.resources.calls.get(call_key) {
         Some(CallState::Held(_) | CallState::Scanning { .. }) => {
-            open.with_call(call_key, |open, server| open.refuse(call_key, Some(cause), server));
+            open.with_call(call_key, |call| call.refuse(Some(cause)));
         }
         _ => open.cut_short(call_key, &RpcError::with_cause(ApiError::TimeoutStuck, cause).into()),
     }

@@ -13,7 +13,7 @@ use net::grpc::stats::Resource;
 use net::pb::wire::Malformed;
 use storage::seeded;
 
-use super::Dispatcher;
+use super::runner::CallRunner;
 use crate::calls::table::{CallState, HeldRequest};
 use crate::error::RpcError;
 use crate::ids::{CallKey, Source};
@@ -92,7 +92,7 @@ pub(super) fn is_checked_reconfiguration(method: Method, store: &mut impl ReadSt
         && store.as_replica().is_some_and(|replica| replica.config().strict_reconfig)
 }
 
-impl Dispatcher {
+impl CallRunner<'_> {
     /// Holds a call until it has the read index that `freshness` allows it to wait for. The call is then authenticated
     /// again, and repeats its step. Returns `None` if the member's state may be used at once.
     #[cold]
@@ -114,7 +114,7 @@ impl Dispatcher {
         {
             return Some(ApiError::UnhealthyCluster.into());
         }
-        let is_waiting = self.open.calls.wait_if(call_key, |id| {
+        let is_waiting = self.resources.calls.wait_if(call_key, |id| {
             let start = match store.as_replica().filter(|_| freshness == Freshness::IfPossible) {
                 Some(replica) => replica.read_index_if_possible(now, id),
                 None => store.read_index(now, id),
@@ -122,7 +122,7 @@ impl Dispatcher {
             start == ReadStart::Waiting
         });
         is_waiting.then(|| {
-            self.open
+            self.resources
                 .calls
                 .insert(call_key, CallState::Held(Step { is_current: true, ..step }.hold(step.stage)));
             Outcome::Waiting(None)
