@@ -274,8 +274,8 @@ fn url_strings(urls: &[Url]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn fitted(memory_mib: u64, request_bytes_max: usize) -> replica::Config {
-        let mut settings = replica::Config { request_bytes_max, ..replica::Config::new(1, MemberId(1), 0) };
+    fn fitted(memory_mib: u64) -> replica::Config {
+        let mut settings = replica::Config::new(1, MemberId(1), 0);
         fit_to_memory(&mut settings, memory_mib << 20);
         settings
     }
@@ -294,8 +294,7 @@ mod tests {
     #[test]
     fn buffers_of_the_log_and_the_history_take_at_most_a_quarter_of_the_memory() {
         for memory_mib in [SUPPORTED_MEMORY_BYTES_MIN >> 20, 192, 256, 512, 1000, 1024] {
-            let [backlog, inflight, applied, unapplied, unwritten, cache] =
-                buffers(&fitted(memory_mib, 1536 << 10));
+            let [backlog, inflight, applied, unapplied, unwritten, cache] = buffers(&fitted(memory_mib));
             // Raft keeps eight times as many applied entries for a slow follower.
             let leader = backlog + 8 * applied + 2 * inflight;
             let total = leader.max(unapplied + inflight) + unwritten + cache;
@@ -306,17 +305,17 @@ mod tests {
     #[test]
     fn buffers_keep_their_defaults_with_ample_memory() {
         let defaults = buffers(&replica::Config::new(1, MemberId(1), 0));
-        for (memory_mib, request_bytes_max) in [(1024, 1), (1024, 48 << 20), (1 << 24, 1536 << 10)] {
-            assert_eq!(buffers(&fitted(memory_mib, request_bytes_max)), defaults, "{memory_mib} MiB");
+        for memory_mib in [1024, 1 << 24] {
+            assert_eq!(buffers(&fitted(memory_mib)), defaults, "{memory_mib} MiB");
         }
     }
 
     /// Regression test: a pause of a small leader's disk, or larger followers, made it drop forwarded writes.
     #[test]
     fn small_leader_makes_forwarded_writes_wait_long_before_it_would_drop_them() {
-        let (_, forwarded_bytes) = fitted(1024, 1536 << 10).write_capacity();
+        let (_, forwarded_bytes) = fitted(1024).write_capacity();
         for memory_mib in [128, 192, 256] {
-            let leader = fitted(memory_mib, 1536 << 10);
+            let leader = fitted(memory_mib);
             let held_bytes = leader.leader_backlog_bytes_max() + 4 * forwarded_bytes as u64;
             assert!(held_bytes < leader.raft.uncommitted_bytes_max, "{memory_mib} MiB");
         }
