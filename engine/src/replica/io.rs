@@ -305,6 +305,13 @@ impl Replica {
         self.shared.needs_backpressure()
     }
 
+    /// Returns whether this member is a leader whose entries that are not yet both committed and durable exceed
+    /// [`Config::leader_backlog_bytes_max`](super::Config::leader_backlog_bytes_max). Further writes should then wait.
+    #[inline]
+    pub fn has_leader_backlog(&self) -> bool {
+        self.shared.has_leader_backlog()
+    }
+
     /// Handles a message from a peer. A message from a removed member is ignored, and the sender is notified
     /// of its removal.
     ///

@@ -171,11 +171,16 @@ impl SharedState {
         self.exceeds_unwritten_limit() && !self.store.history().is_full()
     }
 
+    /// See [`Replica::has_leader_backlog`](super::Replica::has_leader_backlog).
+    #[inline]
+    pub(super) fn has_leader_backlog(&self) -> bool {
+        self.raft.is_leader() && self.raft.pending_bytes() > self.config.leader_backlog_bytes_max()
+    }
+
     /// See [`Replica::needs_backpressure`](super::Replica::needs_backpressure).
     pub(super) fn needs_backpressure(&self) -> bool {
         if self.raft.is_leader() {
-            let is_log_behind = self.raft.pending_bytes() > self.config.leader_backlog_bytes_max();
-            return self.is_history_behind() || (is_log_behind && !self.log.wal().needs_space());
+            return self.is_history_behind() || (self.has_leader_backlog() && !self.log.wal().needs_space());
         }
         self.exceeds_unwritten_limit()
             || (self.raft.memory_bytes() > self.config.follower_log_bytes_max && !self.applies.is_empty())

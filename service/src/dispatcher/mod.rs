@@ -420,7 +420,5 @@ impl Dispatcher {
 /// Returns the number and the bytes of the writes that this member may have in flight now.
 #[inline]
 fn write_capacity(replica: &Replica) -> (usize, usize) {
-    let (config, raft) = (replica.config(), replica.raft());
-    let is_log_behind = raft.is_leader() && raft.pending_bytes() > config.leader_backlog_bytes_max();
-    if is_log_behind { (0, 0) } else { config.write_capacity() }
+    if replica.has_leader_backlog() { (0, 0) } else { replica.config().write_capacity() }
 }
