@@ -2,6 +2,7 @@
 
 mod check;
 mod prepare;
+pub(crate) mod rollback;
 
 use std::process::ExitCode;
 

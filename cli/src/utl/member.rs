@@ -63,7 +63,7 @@ impl StoppedMember {
 
 /// Returns a callback that prints each stage to standard error when it begins, and then its percentage at
 /// intervals.
-pub(super) fn progress_printer() -> impl FnMut(StageProgress) {
+pub(crate) fn progress_printer() -> impl FnMut(StageProgress) {
     let (mut last_stage, mut printed_at) = ("", Instant::now());
     move |StageProgress { stage, done, total }| {
         if stage != last_stage {

@@ -6,7 +6,6 @@ mod hash_check;
 mod import;
 pub(crate) mod member;
 pub(crate) mod restore;
-mod rollback;
 mod snapshot_file;
 mod status;
 pub(crate) mod summary;
@@ -17,6 +16,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use crate::exit;
+use crate::migrate::rollback;
 use crate::output::print_report;
 
 pub(crate) const EXAMPLES: &str = "\

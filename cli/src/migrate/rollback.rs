@@ -9,11 +9,11 @@ use server::datadir::LOCK_WAIT;
 use server::migration::rollback::{self, Conversion, RollbackError, RollbackOutcome, RollbackSettings};
 use server::version::EtcdVersion;
 
-use super::member::progress_printer;
 use crate::output::{counted, note, print_line, size};
 use crate::server_flags::{self, FlagsError};
+use crate::utl::member::progress_printer;
 
-pub(super) const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki utl rollback --etcd-version 3.7 --dry-run --config-file /etc/etcd/etcd.yaml
   kontiki utl rollback --etcd-version 3.6 --data-dir /var/lib/etcd";
@@ -84,7 +84,7 @@ impl RollbackArgs {
 }
 
 /// Rolls the member back, and returns the end of the report. The rest is printed before anything is changed.
-pub(super) fn run(args: RollbackArgs) -> Result<String, RollbackToolError> {
+pub(crate) fn run(args: RollbackArgs) -> Result<String, RollbackToolError> {
     let RollbackArgs { etcd_version, dry_run, flags } = args.separate()?;
     let config = server_flags::read(flags, "utl rollback")?;
     let settings = RollbackSettings {
