@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use super::plan::{Action, ExistingKeys, Options, Step, Wanted};
+use super::reading::Reading;
 use super::selection::Selection;
-use super::source::{Reading, Source};
 use crate::output::{counted, shell_word};
 
 /// The parts of what the operator wants that an undo does not bring back. Each is a paragraph with its remedy.
@@ -49,8 +49,7 @@ pub(super) struct Advice<'a> {
 }
 
 impl<'a> Advice<'a> {
-    pub(super) fn new(selection: &'a Selection, source: &Source<'_>, options: Options) -> Advice<'a> {
-        let mut source_flags = source.flags();
+    pub(super) fn new(selection: &'a Selection, mut source_flags: String, options: Options) -> Advice<'a> {
         if options.allow_other_cluster && !source_flags.is_empty() {
             source_flags += " --allow-other-cluster";
         }

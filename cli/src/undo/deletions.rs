@@ -12,7 +12,7 @@ use ::backup::{LastVersion, SavedKey, Time};
 use bytes::Bytes;
 
 use super::plan::{ExistingKeys, Wanted};
-use super::source::Reading;
+use super::reading::Reading;
 use crate::output::{counted, printable, table};
 
 /// The number of deletions that are listed, except in a dry run.

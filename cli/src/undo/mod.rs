@@ -21,6 +21,7 @@ mod namespace;
 mod objects;
 mod plan;
 mod quotas;
+mod reading;
 mod report;
 mod room;
 mod selection;
@@ -40,9 +41,10 @@ pub(crate) use self::error::UndoError;
 use self::namespace::{NamespaceDeletion, NamespaceError};
 use self::plan::{Action, ExistingKeys, Options, Step, Wanted};
 use self::quotas::Quotas;
+use self::reading::Reading;
 use self::report::print;
 use self::selection::Selection;
-use self::source::{Reading, Source};
+use self::source::Source;
 use self::write::Tally;
 use crate::confirm::{ask, confirm};
 use crate::connection::ConnectionArgs;
@@ -86,7 +88,7 @@ impl Request<'_> {
     }
 
     fn advice(&self) -> Advice<'_> {
-        Advice::new(self.selection, &self.source, self.options)
+        Advice::new(self.selection, self.source.flags(), self.options)
     }
 
     fn undo(&self, client: &Client, reading: Reading) -> Result<(), UndoError> {

@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::advice::{Advice, Omissions};
 use super::plan::{ExistingKeys, Options, Wanted};
+use super::reading::Reading;
 use super::selection::Selection;
-use super::source::Reading;
 use crate::kubernetes::{self, Metadata};
 use crate::output::{counted, printable, shell_word, table};
 

@@ -13,7 +13,7 @@ use super::advice::{Advice, Omissions};
 use super::cluster_history::Cluster;
 use super::error::UndoError;
 use super::plan::{Action, Step};
-use super::source::Reading;
+use super::reading::Reading;
 use crate::cluster::RequestError;
 use crate::kubernetes::{self, Container, Metadata};
 use crate::output::{counted, printable, shell_word};

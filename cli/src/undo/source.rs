@@ -4,20 +4,17 @@
 //! is left, but only to learn which keys had later values. No value is taken from it, because a cluster with the same ID
 //! may have had another history since.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
-use ::backup::{
-    Error, Extract, ExtractError, KeyFilter, KeyState, RestorePoint, SavedKey, SavedKeys, Target,
-};
-use bytes::Bytes;
-use client::{Client, Endpoint};
+use ::backup::{Error, Extract, ExtractError, KeyFilter, RestorePoint, SavedKeys, Target};
+use client::Client;
 use net::pb::etcdserverpb::ResponseHeader;
 
 use super::cluster_history::Cluster;
 use super::error::UndoError;
-use super::plan::{LiveKey, Options};
+use super::plan::Options;
+use super::reading::Reading;
 use super::report::print;
 use super::selection::Selection;
 use crate::backup_source::{IdentityArgs, describe_choice, show_progress};
@@ -30,42 +27,6 @@ pub(super) enum Source<'a> {
     Cluster,
     Snapshot { path: &'a Path, skip_hash_check: bool },
     Backup { url: &'a str, identities: &'a IdentityArgs, chain: Option<u32> },
-}
-
-/// All that has been read about the selected keys.
-pub(super) struct Reading {
-    pub(super) saved: SavedKeys,
-    /// The keys that the cluster has.
-    pub(super) live: BTreeMap<Bytes, LiveKey>,
-    /// The ID of the cluster at the endpoints.
-    pub(super) cluster_id: u64,
-    /// The member that has been read.
-    pub(super) endpoint: Endpoint,
-    /// The revision that this member had then.
-    pub(super) cluster_revision: i64,
-    /// The chain that has been read, if the source is a backup.
-    pub(super) chain: Option<u32>,
-    /// The revision that the operator has named, by its number or its time.
-    pub(super) point: Option<i64>,
-    /// The last revision of the source.
-    pub(super) last_revision: i64,
-    /// Whether the source is a backup or a snapshot file, after whose end more keys may have been deleted.
-    pub(super) is_copy: bool,
-    /// The first and the last of the later revisions that the cluster's history does not have either.
-    pub(super) gap: Option<(i64, i64)>,
-    /// Whether the point is a time at which the backup was behind, so that earlier writes may be missing.
-    pub(super) may_lack_writes: bool,
-}
-
-impl Reading {
-    /// For a terminating `version`, returns the first and the last revision at which the source has its last active one.
-    pub(super) fn last_active(&self, version: &SavedKey) -> Option<(i64, i64)> {
-        let KeyState::Terminating { last_active } = version.state else { return None };
-        let (first, last) = last_active?;
-        // A snapshot file may still hold versions that are compacted. A backup can also restore those before a point.
-        let oldest = if self.chain.is_some() && self.point.is_some() { 1 } else { self.saved.first_revision };
-        (last >= oldest).then_some((first.max(oldest), last))
-    }
 }
 
 /// The contents of a backup or a snapshot file. The fields are those of [`Reading`].

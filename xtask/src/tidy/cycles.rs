@@ -1,7 +1,7 @@
 //! Rejects import cycles between the modules of a crate.
 //!
 //! The rule applies to the top-level modules of the crates in [`CRATES`]. In `recovery` and `server`, it also
-//! applies to the children of each folder.
+//! applies to the children of each folder. In `cli`, it applies only to the files of `undo`.
 //!
 //! A reference from anywhere inside one sibling to anywhere inside another is a dependency between the two.
 //! References between a `mod.rs` and its own descendants are allowed in both directions, but a name that a
@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::{File, Finding};
 
 /// The source root of each crate that is checked, and the modules to which the rule applies.
-const CRATES: [(&str, Scope); 6] = [
+const CRATES: [(&str, Scope); 7] = [
+    ("cli/src/", Scope::Folder("undo")),
     ("engine/src/", Scope::TopLevel),
     ("net/src/", Scope::TopLevel),
     ("recovery/src/", Scope::AllSiblings),
@@ -31,6 +32,8 @@ enum Scope {
     TopLevel,
     /// The top-level modules, and the children of each folder.
     AllSiblings,
+    /// The children of the top-level folder with this name.
+    Folder(&'static str),
 }
 
 /// Bounds the number of re-exports that are followed, in case they refer to each other.
@@ -67,7 +70,11 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
 fn check_crate(files: &[File], source_root: &str, scope: Scope) -> Vec<Finding> {
     let modules = product_modules(files, source_root);
     let mut graph = sibling_dependencies(&modules);
-    graph.retain(|module, _| scope == Scope::AllSiblings || module.len() == 1);
+    graph.retain(|module, _| match scope {
+        Scope::TopLevel => module.len() == 1,
+        Scope::AllSiblings => true,
+        Scope::Folder(name) => module.len() == 2 && module[0] == name,
+    });
     let mut reported = BTreeSet::new();
     let mut findings = Vec::new();
     for start in graph.keys() {
@@ -371,6 +378,15 @@ mod tests {
     fn recovery_is_also_checked_within_its_folders() {
         let inside = [("m/mod.rs", ""), ("m/x.rs", "use super::y::Y;"), ("m/y.rs", "use super::x::X;")];
         assert_eq!(cycles_in("recovery/src/", &inside).len(), 1);
+    }
+
+    #[test]
+    fn rule_for_one_folder_ignores_the_other_folders() {
+        let undo =
+            [("undo/mod.rs", ""), ("undo/x.rs", "use super::y::Y;"), ("undo/y.rs", "use super::x::X;")];
+        let other = [("m/mod.rs", ""), ("m/x.rs", "use super::y::Y;"), ("m/y.rs", "use super::x::X;")];
+        assert_eq!(cycles_in("cli/src/", &undo).len(), 1);
+        assert_eq!(cycles_in("cli/src/", &other), []);
     }
 
     #[test]
