@@ -255,7 +255,7 @@ enum Command {
     #[command(verbatim_doc_comment, after_help = check_config::EXAMPLES)]
     CheckConfig(check_config::CheckConfigArgs),
 
-    /// Prepare the switch of a cluster from etcd to Kontiki.
+    /// Prepare the switch of a cluster from etcd to Kontiki, or go back to etcd.
     #[command(subcommand, verbatim_doc_comment, after_help = migrate::EXAMPLES)]
     Migrate(migrate::Command),
 

@@ -11,7 +11,7 @@ use server::lifecycle::load_config;
 pub(crate) struct FlagsError(String);
 
 /// Reads `flags`, the `ETCD_*` variables or `--config-file` as a server would. `command` is the name of the caller, such as
-/// `utl rollback`.
+/// `migrate rollback`.
 pub(crate) fn read(flags: Vec<OsString>, command: &str) -> Result<Box<Config>, FlagsError> {
     let problem = match load_config([vec!["kontiki".into()], flags].concat()) {
         Loaded::Serve(config) => return Ok(config),

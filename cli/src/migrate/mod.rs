@@ -1,4 +1,5 @@
-//! `kontiki migrate`: the commands that run beside a serving etcd member before it is switched to Kontiki.
+//! `kontiki migrate`: the commands that run beside a serving etcd member before it is switched to Kontiki, and the
+//! rollback to etcd.
 
 mod check;
 mod prepare;
@@ -11,7 +12,8 @@ use clap::Subcommand;
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki migrate prepare --follow --config-file /etc/etcd/etcd.yaml
-  kontiki migrate check --config-file /etc/etcd/etcd.yaml";
+  kontiki migrate check --config-file /etc/etcd/etcd.yaml
+  kontiki migrate rollback --etcd-version 3.7 --dry-run --config-file /etc/etcd/etcd.yaml";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -41,6 +43,16 @@ pub(crate) enum Command {
     /// The exit status is 1 if a check fails, and otherwise 3 if one could not be made.
     #[command(verbatim_doc_comment, after_help = check::EXAMPLES)]
     Check(check::CheckArgs),
+
+    /// Give the data directory of a stopped member to etcd.
+    ///
+    /// Run the command for every member, with its flags, ETCD_* variables or --config-file. It checks
+    /// the free space and etcd's quota, and prints the flags to change. It then writes etcd's files
+    /// with the same IDs, data and Raft log, and moves Kontiki's files to member/kontiki.N. An
+    /// imported member that has never voted or followed a leader gets etcd's own files back instead,
+    /// and needs no --etcd-version. If the command is interrupted, run it again.
+    #[command(verbatim_doc_comment, after_help = rollback::EXAMPLES)]
+    Rollback(rollback::RollbackArgs),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -49,11 +61,14 @@ pub(crate) enum MigrateError {
     Prepare(#[from] prepare::PrepareToolError),
     #[error(transparent)]
     Check(#[from] check::LogError),
+    #[error(transparent)]
+    Rollback(#[from] rollback::RollbackToolError),
 }
 
 pub(crate) fn run(command: Command) -> Result<ExitCode, MigrateError> {
     match command {
         Command::Prepare(args) => Ok(prepare::run(args)?),
         Command::Check(args) => Ok(check::run(args)?),
+        Command::Rollback(args) => Ok(rollback::run(args)?),
     }
 }

@@ -1,7 +1,9 @@
-//! `kontiki utl rollback`, which gives the data directory of a stopped member to etcd.
+//! `kontiki migrate rollback`, which gives the data directory of a stopped member to etcd.
+//! `kontiki utl rollback` is another name for it.
 
 use std::ffi::OsString;
 use std::fmt::Write;
+use std::process::ExitCode;
 
 use clap::Args;
 use server::config::Config;
@@ -9,14 +11,15 @@ use server::datadir::LOCK_WAIT;
 use server::migration::rollback::{self, Conversion, RollbackError, RollbackOutcome, RollbackSettings};
 use server::version::EtcdVersion;
 
-use crate::output::{counted, note, print_line, size};
+use crate::exit;
+use crate::output::{counted, note, print_line, print_report, size};
 use crate::server_flags::{self, FlagsError};
 use crate::utl::member::progress_printer;
 
-pub(crate) const EXAMPLES: &str = "\
+pub(super) const EXAMPLES: &str = "\
 Examples:
-  kontiki utl rollback --etcd-version 3.7 --dry-run --config-file /etc/etcd/etcd.yaml
-  kontiki utl rollback --etcd-version 3.6 --data-dir /var/lib/etcd";
+  kontiki migrate rollback --etcd-version 3.7 --dry-run --config-file /etc/etcd/etcd.yaml
+  kontiki migrate rollback --etcd-version 3.6 --data-dir /var/lib/etcd";
 
 #[derive(Debug, Args)]
 pub(crate) struct RollbackArgs {
@@ -83,10 +86,10 @@ impl RollbackArgs {
     }
 }
 
-/// Rolls the member back, and returns the end of the report. The rest is printed before anything is changed.
-pub(crate) fn run(args: RollbackArgs) -> Result<String, RollbackToolError> {
+/// Rolls the member back. All but the end of the report is printed before anything is changed.
+pub(crate) fn run(args: RollbackArgs) -> Result<ExitCode, RollbackToolError> {
     let RollbackArgs { etcd_version, dry_run, flags } = args.separate()?;
-    let config = server_flags::read(flags, "utl rollback")?;
+    let config = server_flags::read(flags, "migrate rollback")?;
     let settings = RollbackSettings {
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
@@ -103,7 +106,7 @@ pub(crate) fn run(args: RollbackArgs) -> Result<String, RollbackToolError> {
         let _ = print_line(describe_conversion(conversion, &settings));
     };
     let outcome = rollback::roll_back(&settings, &mut on_checked, &mut progress_printer())?;
-    Ok(describe_outcome(&outcome, &settings))
+    Ok(exit::complete_if(print_report(describe_outcome(&outcome, &settings))))
 }
 
 fn describe_flags(config: &Config, version: Option<EtcdVersion>) -> String {
@@ -159,6 +162,23 @@ fn describe_outcome(outcome: &RollbackOutcome, settings: &RollbackSettings<'_>) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::parse_line;
+    use crate::{Command, migrate, utl};
+
+    #[test]
+    fn command_has_the_same_arguments_under_migrate_and_utl() {
+        for parent in ["migrate", "utl"] {
+            let args = match parse_line(&format!("{parent} rollback --etcd-version 3.6 --dry-run --name a")) {
+                Ok(
+                    Command::Migrate(migrate::Command::Rollback(args))
+                    | Command::Utl(utl::Command::Rollback(args)),
+                ) => args,
+                other => panic!("{other:?}"),
+            };
+            assert_eq!((args.etcd_version, args.dry_run), (Some(EtcdVersion::V3_6), true), "{parent}");
+            assert_eq!(args.flags, ["--name", "a"], "{parent}");
+        }
+    }
 
     #[test]
     fn own_options_may_follow_the_flags_of_the_server() {

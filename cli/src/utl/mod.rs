@@ -43,12 +43,11 @@ pub(crate) enum Command {
 
     /// Give the data directory of a stopped member to etcd.
     ///
-    /// Run the command for every member, with its flags, ETCD_* variables or --config-file. It checks
-    /// the free space and etcd's quota, and prints the flags to change. It then writes etcd's files
-    /// with the same IDs, data and Raft log, and moves Kontiki's files to member/kontiki.N. An
-    /// imported member that has never voted or followed a leader gets etcd's own files back instead,
-    /// and needs no --etcd-version. If the command is interrupted, run it again.
-    #[command(verbatim_doc_comment, after_help = rollback::EXAMPLES)]
+    /// This is another name for "kontiki migrate rollback", whose help describes the command.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "Example:\n  kontiki utl rollback --etcd-version 3.6 --data-dir /var/lib/etcd"
+    )]
     Rollback(rollback::RollbackArgs),
 
     /// Delete the files of etcd that an import has kept in the data directory of a stopped member.
@@ -136,7 +135,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
         Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?,
         Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?,
         Command::Verify(dirs) => verify::run(&dirs)?,
-        Command::Rollback(args) => rollback::run(args)?.into(),
+        Command::Rollback(args) => return Ok(rollback::run(args)?),
         Command::DeleteEtcdFiles(dirs) => import::delete_etcd_files(&dirs)?.into(),
     };
     let is_printed = print_report(&report.text);

@@ -157,13 +157,13 @@ impl ClusterMembers {
     /// Returns the row that `change` has affected. `self` must be the result of that change.
     pub fn changed_row(&self, change: &MemberChange) -> MemberRow {
         match change {
-            MemberChange::SetCluster { .. } => Row::Cluster(self.attributes),
+            MemberChange::SetCluster { .. } => MemberRow::Cluster(self.attributes),
             MemberChange::Add(_)
             | MemberChange::Remove(_)
             | MemberChange::Promote(_)
             | MemberChange::Update { .. }
             | MemberChange::Register { .. } => {
-                self.get(change.id()).cloned().map_or(Row::Removed(change.id()), Row::Member)
+                self.get(change.id()).cloned().map_or(MemberRow::Removed(change.id()), MemberRow::Member)
             }
         }
     }

@@ -6,9 +6,9 @@
 use std::cmp::Reverse;
 use std::ptr;
 
-use storage::seeded;
-use engine::snapshot::bbolt::SourceCluster;
 use engine::membership::FoundingId;
+use engine::snapshot::bbolt::SourceCluster;
+use storage::seeded;
 
 use crate::source::Source;
 

@@ -1,12 +1,12 @@
 //! The description of a source by which a plan ranks it. A member's summary file stores it as JSON, so the names of the
 //! fields are part of that format, which `docs/reference/recovery.md` describes.
 
+use engine::membership::FoundingId;
+use engine::mvcc::RowKey;
+use engine::snapshot::bbolt::SourceCluster;
 use engine::types::Revision;
 use engine::wire::KeyValue;
 use serde::{Deserialize, Serialize};
-use engine::snapshot::bbolt::SourceCluster;
-use engine::membership::FoundingId;
-use engine::mvcc::RowKey;
 
 use super::summary::SourceSummary;
 use crate::snapshot_file::read::{Database, Error};

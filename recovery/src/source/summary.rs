@@ -5,9 +5,9 @@
 
 use std::fmt;
 
+use engine::snapshot::bbolt::{SourceCluster, read_source};
 use engine::types::Revision;
 use storage::wal::EntryId;
-use engine::snapshot::bbolt::{SourceCluster, read_source};
 
 use crate::snapshot_file::read::{Database, Error, ReadAt};
 use crate::snapshot_file::restore::RestorePlan;

@@ -12,7 +12,8 @@ use std::path::Path;
 
 use super::{DataDirError, GUARD, sync_dir};
 
-/// An explanation for an operator who opens the file. Kontiki never reads it.
+/// An explanation for an operator who opens the file. Kontiki never reads it. It spells the command as every
+/// release accepts it, because the file stays if the member goes back to an older one.
 const TEXT: &str = "\
 This directory holds the data of a Kontiki server, not of etcd.
 

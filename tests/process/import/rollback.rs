@@ -1,4 +1,4 @@
-//! Checks `kontiki utl rollback` on a single member: its checks, and what a kill at any file operation leaves.
+//! Checks `kontiki migrate rollback` on a single member: its checks, and what a kill at any file operation leaves.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -64,7 +64,7 @@ impl Setup<'_> {
     }
 
     fn rollback_args(&self, site: &Site) -> Vec<String> {
-        let command = ["utl", "rollback", "--etcd-version", &self.version].map(String::from);
+        let command = ["migrate", "rollback", "--etcd-version", &self.version].map(String::from);
         [command.to_vec(), site.flags(), self.flags(site)].concat()
     }
 
@@ -233,7 +233,11 @@ fn checks_change_nothing_and_name_the_flags_that_etcd_needs() -> Result<()> {
     );
     assert_exit(&setup.roll_back(&site, &["--max-learners=0"])?, 1, "--max-learners=1");
     let data_dir = site.data_dir().display().to_string();
-    assert_exit(&setup.kontiki.run(&["utl", "rollback", &data_dir], HANG_TIMEOUT)?, 1, "add --etcd-version");
+    assert_exit(
+        &setup.kontiki.run(&["migrate", "rollback", &data_dir], HANG_TIMEOUT)?,
+        1,
+        "add --etcd-version",
+    );
     for (marker, text) in [
         ("quarantine", "quarantined"),
         ("unverified", "not been verified"),

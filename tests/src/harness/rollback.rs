@@ -1,4 +1,5 @@
-//! Gives the data directory of a stopped Kontiki member to etcd, with `kontiki utl rollback`.
+//! Gives the data directory of a stopped Kontiki member to etcd, with `kontiki utl rollback`. Every release has that
+//! name for `kontiki migrate rollback`.
 
 use std::time::Duration;
 

@@ -96,7 +96,7 @@ fn check_directory(config: &Config) -> CheckResult {
             return CheckResult::passed(SUBJECT, format!("{dir} holds an etcd member"));
         }
         Ok(DirState::Etcd) => format!(
-            "an import or a rollback of {dir} was interrupted; start Kontiki, or run `kontiki utl rollback`"
+            "an import or a rollback of {dir} was interrupted; start Kontiki, or run `kontiki migrate rollback`"
         ),
         Ok(DirState::Initialized(_)) => {
             format!("{dir} already holds a Kontiki member; run this check on the nodes that still have etcd")

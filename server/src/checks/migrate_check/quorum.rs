@@ -50,6 +50,7 @@ pub(super) fn check(sides: &[(&Member, Side)]) -> CheckResult {
     } else if count(Side::Unrelated) > total / 2 {
         (Failed, format!("{apart}. If your current data is served there, stop etcd here, {rejoin}"))
     } else if !names.is_empty() {
+        // The other member may run a release that has the command only under `utl`.
         (Failed, format!("{apart}. Finish it there with `kontiki utl rollback`, or the cluster may stop"))
     } else if etcd + kontiki == total {
         (Warning, format!("{split}, so neither serves; switch all the rest together with this member"))

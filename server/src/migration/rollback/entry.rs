@@ -9,8 +9,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use engine::auth::permission::Permission;
-use engine::auth::{AuthRequest, Principal};
+use engine::auth::{AuthRequest, Permission, Principal};
 use engine::command::{self, Command};
 use engine::membership::MemberChange;
 use engine::request::{Compare, CompareTarget, DeleteRange, Op, Put, Range, Txn, Write};
