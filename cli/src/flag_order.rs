@@ -48,9 +48,14 @@ fn client_flags() -> Command {
     OutputArgs::augment_args(ConnectionArgs::augment_args(Command::new("kontiki")))
 }
 
-/// Moves the flags that precede the command behind the words that select it in the tree of `root`.
+/// Moves the flags that precede the command behind the words that select it in the tree of `root`. If the
+/// command is `help`, which takes no flags, they are dropped.
 pub(crate) fn command_first(mut args: Vec<OsString>, root: &Command) -> Vec<OsString> {
     let Some(start) = command_position(&args) else { return args };
+    if args[start] == "help" {
+        args.drain(1..start);
+        return args;
+    }
     let mut command = root;
     let mut words = 0;
     while let Some(child) = args.get(start + words).and_then(|word| command.find_subcommand(word)) {
@@ -82,6 +87,7 @@ mod tests {
             ("--insecure-skip-tls-verify -w=json get k", "get --insecure-skip-tls-verify -w=json k"),
             ("--endpoints=a:1 backup run --to d", "backup run --endpoints=a:1 --to d"),
             ("--endpoints=a:1 member list", "member --endpoints=a:1 list"),
+            ("--endpoints a:1 help get", "help get"),
         ] {
             assert_eq!(command_first(words(given), &root), words(expected));
         }

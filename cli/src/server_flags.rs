@@ -1,6 +1,8 @@
 //! Reads the flags of a server for a command that works on that server's files.
 
 use std::ffi::OsString;
+use std::ops::ControlFlow;
+use std::process::ExitCode;
 
 use server::config::{Config, Loaded};
 use server::lifecycle::load_config;
@@ -12,9 +14,19 @@ pub(crate) struct FlagsError(String);
 
 /// Reads `flags`, the `ETCD_*` variables or `--config-file` as a server would. `command` is the name of the caller, such as
 /// `migrate rollback`.
-pub(crate) fn read(flags: Vec<OsString>, command: &str) -> Result<Box<Config>, FlagsError> {
+///
+/// If the flags include `--help`, this prints the help of `command`, and breaks with the exit status.
+pub(crate) fn read(
+    flags: Vec<OsString>,
+    command: &str,
+) -> Result<ControlFlow<ExitCode, Box<Config>>, FlagsError> {
     let problem = match load_config([vec!["kontiki".into()], flags].concat()) {
-        Loaded::Serve(config) => return Ok(config),
+        Loaded::Serve(config) => return Ok(ControlFlow::Continue(config)),
+        Loaded::Help => {
+            return Ok(ControlFlow::Break(crate::run(
+                ["kontiki", "help"].into_iter().chain(command.split(' ')),
+            )));
+        }
         Loaded::Failed(failure, _) => failure.cause().to_string(),
         // The first line names the flag that was rejected, and the usage follows.
         Loaded::EarlyExit(exit) if exit.code != 0 => match exit.stderr.lines().next().unwrap_or_default() {
@@ -23,7 +35,7 @@ pub(crate) fn read(flags: Vec<OsString>, command: &str) -> Result<Box<Config>, F
             }
             line => line.to_owned(),
         },
-        Loaded::EarlyExit(_) | Loaded::Help => {
+        Loaded::EarlyExit(_) => {
             format!("they do not start a server; see `kontiki help {command}`")
         }
     };

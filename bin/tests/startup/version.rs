@@ -32,3 +32,18 @@ fn every_spelling_prints_the_short_or_the_long_help_to_standard_output() {
         assert_eq!(text.contains("\n  --unsafe-no-fsync "), is_long, "{line}: {text}");
     }
 }
+
+#[test]
+fn help_of_a_command_is_printed_wherever_other_flags_stand() {
+    for (line, command) in [
+        ("migrate prepare --name a --help", "migrate prepare"),
+        ("migrate rollback --name a -h", "migrate rollback"),
+        ("utl rollback --name a --help", "migrate rollback"),
+        ("--endpoints a:1 help get", "get"),
+    ] {
+        let output = Command::new(kontiki()).args(line.split(' ')).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && output.stderr.is_empty(), "{line}: {output:?}");
+        assert!(text.contains(&format!("\nUsage: kontiki {command} ")), "{line}: {text}");
+    }
+}

@@ -4,6 +4,7 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
@@ -84,7 +85,10 @@ pub(super) fn run(args: PrepareArgs) -> Result<ExitCode, PrepareToolError> {
     if follow && remove {
         return Err(PrepareToolError::FollowAndRemove);
     }
-    let config = server_flags::read(flags, "migrate prepare")?;
+    let config = match server_flags::read(flags, "migrate prepare")? {
+        ControlFlow::Continue(config) => config,
+        ControlFlow::Break(status) => return Ok(status),
+    };
     let member = member_dir(&config.data_dir);
     become_owner_of(&member).map_err(|error| PrepareToolError::Owner(member, error))?;
     if remove {

@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 use std::fmt::Write;
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -89,7 +90,10 @@ impl RollbackArgs {
 /// Rolls the member back. All but the end of the report is printed before anything is changed.
 pub(crate) fn run(args: RollbackArgs) -> Result<ExitCode, RollbackToolError> {
     let RollbackArgs { etcd_version, dry_run, flags } = args.separate()?;
-    let config = server_flags::read(flags, "migrate rollback")?;
+    let config = match server_flags::read(flags, "migrate rollback")? {
+        ControlFlow::Continue(config) => config,
+        ControlFlow::Break(status) => return Ok(status),
+    };
     let settings = RollbackSettings {
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
