@@ -22,8 +22,8 @@
 //! `tuning` and `load` crates. The server's own flags are not parsed here: they follow Go's syntax, and
 //! `server::config` parses them.
 //!
-//! To add a subcommand, add a variant to `Command` with an example in `after_help`. The doc comments of the
-//! clap types are the help text. Then regenerate `docs/reference/cli.md` with
+//! To add a subcommand, add a variant to `Command` with an example in `after_help`, and name it in a group in
+//! `help.rs`. The doc comments of the clap types are the help text. Then regenerate `docs/reference/cli.md` with
 //! `UPDATE_DOCS=1 cargo test -p kontiki-cli command_reference`.
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
@@ -55,6 +55,7 @@ mod debug;
 mod du;
 mod exit;
 mod flag_order;
+mod help;
 mod history;
 mod json;
 mod kubernetes;
@@ -82,27 +83,6 @@ use clap_complete::Shell;
 
 use crate::cluster::CommandError;
 use crate::output::note;
-
-const EXAMPLES: &str = "\
-Examples:
-  kontiki --data-dir /var/lib/kontiki/data  Start a single-member cluster on localhost:2379.
-  kontiki --config-file kontiki.yaml        Start a server with the settings in a file.
-  kontiki --version                         Print the version.
-  kontiki help utl snapshot restore         Show the help of a command.";
-
-/// The end of `kontiki -h`, whose whole output must fit on two screens of 24 lines.
-const COMMON_FLAGS: &str = "\
-Common server flags:
-  --name NAME                          Name of this member
-  --data-dir DIR                       Directory that holds this member's data
-  --listen-client-urls URLS            URLs on which to listen for clients
-  --advertise-client-urls URLS         URLs at which clients reach this member
-  --listen-peer-urls URLS              URLs on which to listen for the other members
-  --initial-advertise-peer-urls URLS   URLs at which the other members reach this member
-  --initial-cluster NAME=URL,...       Names and peer URLs of all members, for the first start
-  --initial-cluster-state STATE        `new` to create a cluster, or `existing` to join one
-
-Run 'kontiki --help' to list all server flags, including those for TLS.";
 
 const COMPLETION_EXAMPLES: &str = "\
 Examples:
@@ -138,7 +118,7 @@ const ETCD_PROXIES: [&str; 2] = ["gateway", "grpc-proxy"];
     bin_name = "kontiki",
     verbatim_doc_comment,
     override_usage = "kontiki [SERVER FLAGS]\n       kontiki <COMMAND>",
-    after_help = EXAMPLES,
+    after_help = help::EXAMPLES,
     // If a flag is repeated, the last value wins, as in etcd's tools.
     args_override_self = true
 )]
@@ -365,9 +345,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
 }
 
 fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Command, clap::Error> {
-    let long_help = format!("{EXAMPLES}\n\n{}\n\n{}", exit::HELP, server::config::flags::help_text());
-    let command = Cli::command().after_help(format!("{EXAMPLES}\n\n{COMMON_FLAGS}"));
-    let matches = command.after_long_help(long_help).try_get_matches_from(args)?;
+    let matches = help::attach(Cli::command()).try_get_matches_from(args)?;
     Ok(Cli::from_arg_matches(&matches)?.command)
 }
 

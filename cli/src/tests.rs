@@ -82,12 +82,25 @@ fn main_help_lists_the_commands_before_the_server_flags() {
 }
 
 #[test]
-fn short_help_fits_on_two_screens_and_names_every_command() {
+fn main_help_lists_every_command_once_except_those_for_pods_and_packagers() {
+    for help in ["-h", "--help", "help"].map(help) {
+        for command in Cli::command().get_subcommands() {
+            let (name, summary) = (command.get_name(), command.get_about().unwrap().to_string());
+            let is_entry = |line: &&str| line.starts_with(&format!("  {name} ")) && line.ends_with(&summary);
+            let expected = usize::from(!["chart", "man"].contains(&name));
+            assert_eq!(
+                help.lines().filter(is_entry).count(),
+                expected,
+                "check {name} in the groups of help.rs"
+            );
+        }
+    }
+}
+
+#[test]
+fn short_help_fits_on_two_screens() {
     let help = help("-h");
     assert!(help.lines().count() <= 48 && help.lines().all(|line| line.len() <= 100), "{help}");
-    for command in Cli::command().get_subcommands() {
-        assert!(help.contains(&format!("\n  {} ", command.get_name())), "{help}");
-    }
     for line in help.lines().filter_map(|line| line.strip_prefix("  --")) {
         let name = line.split(' ').next().unwrap();
         assert!(server::config::flags::all_flags().any(|flag| flag.name == name), "{line}");
