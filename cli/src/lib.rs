@@ -63,6 +63,7 @@ mod kv;
 mod man;
 mod migrate;
 mod new_file;
+mod other_tools;
 mod output;
 mod owner;
 mod recover;
@@ -89,24 +90,6 @@ Examples:
   kontiki completion bash > ~/.local/share/bash-completion/completions/kontiki
   kontiki completion zsh > ~/.zfunc/_kontiki
   kontiki completion fish > ~/.config/fish/completions/kontiki.fish";
-
-/// The commands of etcdctl for which this program has no equivalent of the same name.
-const ETCDCTL_COMMANDS: [&str; 14] = [
-    "alarm",
-    "auth",
-    "compaction",
-    "defrag",
-    "elect",
-    "endpoint",
-    "lease",
-    "lock",
-    "member",
-    "move-leader",
-    "role",
-    "snapshot",
-    "txn",
-    "user",
-];
 
 /// The subcommands of etcd that start a proxy instead of a server.
 const ETCD_PROXIES: [&str; 2] = ["gateway", "grpc-proxy"];
@@ -296,22 +279,19 @@ pub fn is_command(args: &[OsString]) -> bool {
 /// fails, 2 for a usage error, and 3 for a partial result. Results and help go to standard output, and errors go
 /// to standard error.
 pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
-    let args = flag_order::command_first(args.into_iter().map(Into::into).collect(), &Cli::command());
+    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    let program = Cli::command();
+    if let Some(advice) = other_tools::advice(&args, &program) {
+        note(format_args!("error: {advice}"));
+        return ExitCode::from(2);
+    }
+    let args = flag_order::command_first(args, &program);
     if let Some(name) = args.get(1).and_then(|name| name.to_str()).filter(|name| ETCD_PROXIES.contains(name))
     {
         return report_error(format_args!(
             "Kontiki does not include {name}. It is one of etcd's own programs, and works in front of \
              Kontiki. Run `etcd {name}` with the same arguments."
         ));
-    }
-    if let Some(name) =
-        args.get(1).and_then(|name| name.to_str()).filter(|name| ETCDCTL_COMMANDS.contains(name))
-    {
-        note(format_args!(
-            "error: kontiki has no {name} command. etcdctl works with Kontiki: run `etcdctl {name}` with the \
-             same arguments."
-        ));
-        return ExitCode::from(2);
     }
     match parse(args) {
         Ok(Command::Put(args)) => kv::put(args).unwrap_or_else(report_command_error),
@@ -333,7 +313,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),
         Ok(Command::Bench(args)) => bench::run(&args).unwrap_or_else(report_error),
         Ok(Command::Chart(command)) => chart::run(command).unwrap_or_else(report_error),
-        Ok(Command::Man(args)) => man::run(args, Cli::command()).unwrap_or_else(report_error),
+        Ok(Command::Man(args)) => man::run(args, program).unwrap_or_else(report_error),
         // A usage error repeats the user's argument, which `note` makes safe to print.
         Err(error) if error.use_stderr() => {
             note(error.to_string().trim_end());

@@ -50,6 +50,16 @@ fn proxy_commands_point_to_etcd() {
     }
 }
 
+#[test]
+fn commands_of_etcdctl_point_to_it() {
+    for line in ["compact 5", "--endpoints a:1 compaction 5", "help compaction"] {
+        let output = Command::new(kontiki()).args(line.split(' ')).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains("run `etcdctl compaction`"), "{stderr}");
+    }
+}
+
 fn check(name: &str, value: &str, context: &str) {
     let argument = format!("--{name}={value}");
     let server = match Server::start(Command::new(kontiki()), &[&argument, context]) {
