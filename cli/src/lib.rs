@@ -12,15 +12,24 @@
 //! | `kontiki recover` | Chooses the newest data of a cluster that is down, and restores it on every host. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
 //! | `kontiki check-config` | Validates the server's configuration without starting a server. |
-//! | `kontiki migrate` | Checks and rehearses the switch of a running etcd member to Kontiki. |
+//! | `kontiki migrate` | Checks and rehearses the switch of a running etcd member to Kontiki, and rolls it back. |
 //! | `kontiki debug` | Collects the state of a cluster for a bug report. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
 //! | `kontiki bench` | Measures the throughput and latency of a running server. |
 //! | `kontiki chart` | Starts, adds and removes members in the pods of the Helm chart. |
 //!
-//! This crate defines the arguments with `clap` and formats the output. The work is done by the `engine`,
-//! `tuning` and `load` crates. The server's own flags are not parsed here: they follow Go's syntax, and
-//! `server::config` parses them.
+//! This crate defines the arguments of all commands with `clap`, and formats their output. Where the logic of a command
+//! is depends on what it works on:
+//!
+//! - The commands that work on a running cluster are its clients, and have their logic here. Among them are `undo`,
+//!   `history`, `status`, `top`, `du` and `chart`. The exceptions are `backup` and `bench`, whose work is done by the
+//!   crates `backup` and `load`.
+//! - Whatever decides about the data of a stopped member is in the crate `recovery`: the offline tools, the reader of
+//!   snapshot files, and the choice of a source in `recovery::plan`. The simulator may use that crate but not this one,
+//!   so it can test those decisions. `recover` and `utl` add the files, the paths and the questions to the operator.
+//! - `check-config` and `migrate` run the code of the crate `server`, and `tune` runs that of `tuning`.
+//!
+//! The server's own flags are not parsed here: they follow Go's syntax, and `server::config` parses them.
 //!
 //! To add a subcommand, add a variant to `Command` with an example in `after_help`, and name it in a group in
 //! `help.rs`. The doc comments of the clap types are the help text. Then regenerate `docs/reference/cli.md` with
