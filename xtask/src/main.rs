@@ -138,7 +138,7 @@ fn main() -> ExitCode {
         }
         Command::Targets(Forwarded { args }) => {
             build_optimized_server(&args)
-                && program("kontiki-targets", "targets", &["--release"], &args).run()
+                && program("kontiki-benches", "targets", &["--release"], &args).run()
         }
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
