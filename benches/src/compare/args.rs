@@ -106,10 +106,6 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 200_000)]
     puts_before_kill: u64,
 
-    /// Megabytes that the cluster part writes while a follower is down (default: 1000, or 20 with --quick)
-    #[arg(long, value_name = "N")]
-    catch_up_mb: Option<u64>,
-
     /// Seconds for which the node-leases part must sustain a rate, for which the tail part is quiet, and for which
     /// the stalls part observes each server in a round (default: 300, or 10 with --quick)
     #[arg(long, value_name = "N", value_parser = positive::<u64>())]
@@ -149,7 +145,7 @@ fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
 impl Args {
     /// Returns the options of the run, with defaults for those that were not given.
     pub fn options(&self) -> Options {
-        let (rounds, catch_up_mb, sustain_seconds) = if self.quick { (1, 20, 10) } else { (5, 1_000, 300) };
+        let (rounds, sustain_seconds) = if self.quick { (1, 10) } else { (5, 300) };
         let (seconds, keys) = match self {
             Args { quick: true, .. } => (2, 20_000),
             Args { readme: true, .. } => (4, 100_000),
@@ -163,7 +159,6 @@ impl Args {
             keys: self.keys.unwrap_or(keys),
             value_len: 256,
             puts_before_kill: self.puts_before_kill,
-            catch_up_mb: self.catch_up_mb.unwrap_or(catch_up_mb),
             sustain: Duration::from_secs(self.sustain_seconds.unwrap_or(sustain_seconds)),
             kube_apiserver: self.kube_apiserver.clone(),
             only: if self.readme { README_UPDATES.map(str::to_owned).into() } else { self.only.clone() },
@@ -268,17 +263,7 @@ mod tests {
         let names: Vec<_> = parse("").reports().into_iter().map(|(name, _)| name).collect();
         assert_eq!(
             names,
-            [
-                "throughput",
-                "kubernetes",
-                "updates",
-                "idle",
-                "restart",
-                "cluster",
-                "rates",
-                "failover",
-                "consistent-reads"
-            ]
+            ["throughput", "updates", "idle", "restart", "cluster", "rates", "failover", "consistent-reads"]
         );
         assert_eq!(
             parse("--part throughput,idle --label overview").reports(),

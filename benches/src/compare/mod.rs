@@ -28,7 +28,6 @@ mod failover;
 mod fixed_load;
 mod host;
 mod idle;
-mod kubernetes;
 mod node_leases;
 mod pipeline;
 mod rates;
@@ -61,15 +60,13 @@ pub use scenario::{Options, SCENARIOS, Scenario};
 pub enum Part {
     /// Request rate, latency and CPU time of a single member under many workloads.
     Throughput,
-    /// Latency of each kind of request in the Kubernetes mix, at saturation and at etcd's best rate.
-    Kubernetes,
     /// Compare-and-swap of 4 KiB values on one member, on three, and on a limited volume, with compactions.
     Updates,
     /// CPU time and memory of a server that receives no requests.
     Idle,
     /// Time to the first read after a graceful shutdown and after kill -9.
     Restart,
-    /// Three members on this host, including the loss and the return of a follower.
+    /// Three members on this host, including the loss of a follower.
     Cluster,
     /// Latency of three members from a light load to overload, with and without compactions.
     Rates,
@@ -135,10 +132,6 @@ pub fn run_parts(
             // The remaining parts run their rounds themselves, because they keep state between them.
             Part::Restart => {
                 restart::run_restarts(&included, options, results)?;
-                continue;
-            }
-            Part::Kubernetes => {
-                kubernetes::run_kubernetes(&included, options, results)?;
                 continue;
             }
             Part::NodeLeases => {

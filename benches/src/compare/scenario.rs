@@ -3,19 +3,18 @@
 use std::error::Error;
 use std::fs;
 use std::io;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
 
 use kontiki_tests::harness::scratch::{Scratch, scratch_root};
 use kontiki_tests::harness::server::Server;
 use kontiki_tests::harness::wire::{Conn, Request, frame_message};
-use load::{LoadMode, Method, Plan, Summary, Target, Workload, key_bytes, run_with_callback};
+use load::{LoadMode, Method, Plan, Summary, Workload, key_bytes};
 
 use crate::streams::{
-    Mix, MixPlan, ReadKind, ReadPlan, RenewalPlan, Renewals, WatchPlan, WatchScope, Watchers, run_reads,
+    Mix, MixPlan, MixSummary, ReadKind, ReadPlan, RenewalPlan, Renewals, WatchPlan, WatchScope, Watchers,
+    run_reads,
 };
 
 use super::contender::{Contender, PreparedRun, RunningServer};
@@ -145,8 +144,6 @@ pub struct Options {
     pub value_len: usize,
     /// The number of puts that the `restart` part sends before it kills the server.
     pub puts_before_kill: u64,
-    /// The megabytes that the `cluster` part writes while a follower is down.
-    pub catch_up_mb: u64,
     /// How long a server must sustain its rate in the `node-leases` part, and the duration of a long phase in the parts
     /// `tail` and `stalls`.
     pub sustain: Duration,
@@ -227,7 +224,7 @@ pub(super) fn run_scenarios(
     // Each scenario has its own seed. Otherwise gets would read exactly the keys that were just put, and
     // would find all of them in the cache.
     for (seed, scenario) in ((round as u64) << 8..).zip(selected) {
-        match measure(&running, scenario, options, seed) {
+        match measure(&running, scenario, options, seed, results) {
             Ok(outcome) => results.add_outcome(scenario.name, outcome),
             // A failure of another store is recorded in the report and does not abort the remaining rounds.
             Err(error) if !contender.is_kontiki() => {
@@ -243,30 +240,6 @@ pub(super) fn run_scenarios(
         }
     }
     Ok(())
-}
-
-/// Runs `plan` for as long as `task` takes on another thread. Returns the measurement and the result of the
-/// task.
-pub(super) fn measure_during<T: Send>(
-    processes: &[u32],
-    name: &str,
-    target: &Target,
-    plan: Plan,
-    task: impl FnOnce() -> T + Send,
-) -> io::Result<(Outcome, T)> {
-    let plan = Plan { duration: UNLIMITED, ..plan };
-    thread::scope(|scope| {
-        let task = scope.spawn(task);
-        let mut until_done =
-            |_| if task.is_finished() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-        let outcome = measure_usage(processes, name, || run_with_callback(target, &plan, &mut until_done))?;
-        // If the server could not sustain the rate, the measurement has ended early. The load continues, so
-        // that the task does not get an idle server and finish sooner.
-        while !task.is_finished() {
-            run_with_callback(target, &plan, &mut until_done)?;
-        }
-        Ok((outcome, task.join().expect("the background task does not panic")))
-    })
 }
 
 /// The duration of a plan that is ended by a request count or a callback instead.
@@ -295,12 +268,13 @@ pub(super) const OVERLOADED: &str = "the server could not sustain the load";
 /// The sample of one run, or the reason why the run has no result.
 pub(super) type Outcome = Result<Sample, &'static str>;
 
-/// Runs one scenario on a running server.
+/// Runs one scenario on a running server. The Kubernetes mix also adds a sample for each kind of request to `results`.
 fn measure(
     running: &RunningServer,
     scenario: &Scenario,
     options: &Options,
     seed: u64,
+    results: &mut Results,
 ) -> io::Result<Outcome> {
     let Options { keys, value_len, duration, .. } = *options;
     let Scenario { name, connections, generator, .. } = *scenario;
@@ -335,7 +309,11 @@ fn measure(
                 None => LoadMode::ClosedLoop { streams: clients },
             };
             let mix = Mix::open(target, &MixPlan { connections, clients, mode, duration, seed })?;
-            Box::new(move || Ok(mix.run()?.total))
+            Box::new(move || {
+                let summary = mix.run()?;
+                record_kinds(name, &summary, results);
+                Ok(summary.total)
+            })
         }
         Watch(watchers, scope, puts) => {
             let plan = WatchPlan { watchers, connections, scope, puts, value_len, duration };
@@ -348,6 +326,19 @@ fn measure(
         }
     };
     measure_usage(&[server.id()], name, run)
+}
+
+/// Records a sample for each kind of request in the mix called `name`, because the p99 of all requests hides a rare kind.
+///
+/// A server that has fallen behind the offered load still gets these samples, because its latencies include the backlog.
+/// It gets none if requests were left without a response.
+fn record_kinds(name: &str, summary: &MixSummary, results: &mut Results) {
+    let MixSummary { total, by_operation } = summary;
+    for (operation, latencies) in by_operation.iter().filter(|_| total.failures == 0) {
+        let rate = total.rate() * latencies.len() as f64 / total.operations as f64;
+        let sample = Sample { rate, ..Sample::default().with_latencies(latencies) };
+        results.add(&format!("{name}: {}", operation.name()), sample);
+    }
 }
 
 /// Calls `run` and measures the resources that `processes` use in the meantime.
@@ -424,7 +415,41 @@ fn parse_h2load(output: &str) -> Option<(f64, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use load::Latencies;
+
+    use super::super::contender::KONTIKI;
+    use super::super::results::Metric;
     use super::*;
+    use crate::streams::Operation;
+
+    #[test]
+    fn mix_shows_a_slow_kind_of_request_that_the_overall_p99_hides() {
+        let mut latencies = Latencies::default();
+        let mut by_operation = BTreeMap::<_, Latencies>::new();
+        for (operation, ms) in [(Operation::Get, 1); 99].into_iter().chain([(Operation::Page, 40)]) {
+            latencies.add(Duration::from_millis(ms));
+            by_operation.entry(operation).or_default().add(Duration::from_millis(ms));
+        }
+        let total = Summary {
+            completed: 100,
+            failures: 0,
+            first_failure: None,
+            elapsed: Duration::from_secs(1),
+            operations: 100,
+            latencies,
+            kept_up: true,
+        };
+        let mut results = Results::default();
+        results.begin_round(1, KONTIKI);
+        record_kinds("mix", &MixSummary { total, by_operation }, &mut results);
+        let rate_and_p99 = |name| {
+            [Metric::Rate, Metric::P99].map(|metric| results.median(KONTIKI, name, metric).unwrap().round())
+        };
+        assert_eq!(rate_and_p99("mix: get"), [99.0, 1.0]);
+        assert_eq!(rate_and_p99("mix: list page"), [1.0, 40.0]);
+    }
 
     #[test]
     fn h2load_output_yields_a_rate_only_without_errors() {
