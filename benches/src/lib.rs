@@ -1,12 +1,16 @@
-//! Benchmarks that compare Kontiki with etcd and other stores.
+//! Benchmarks that start real servers, compare Kontiki with etcd and other stores, and check its timing targets.
 //!
-//! This crate implements the `compare` program, which `cargo xtask bench` runs. The program starts each
-//! server as a real process, runs the same workloads against the servers in alternating rounds on one disk,
-//! and writes a report to `benches/results/`.
+//! This crate implements `cargo xtask bench`. A run consists of *parts*, each of which answers one question.
 //!
-//! - [`compare`] contains the scenarios, the collection of results and the report writer.
+//! - `command` parses the command line and runs the parts. `parts` is the list of all of them, and `options` has the
+//!   options that they share.
+//! - [`compare`] has the parts in which servers alternate in rounds, and whose results are medians without a target.
+//! - `targets` has the parts that check their figures against fixed targets.
+//! - `report` collects what the parts have found, and writes it to a file. `host` describes the machine.
 //! - [`streams`] generates the workloads that need more than independent unary calls: watches, lease
 //!   renewals, paginated lists and the Kubernetes mix.
+//!
+//! To add a part, write a module whose comment explains its method, and list it in `parts` and in `benches/README.md`.
 //!
 //! A second program, `counts`, checks in CI that the work for a request has not grown.
 //!
@@ -15,7 +19,7 @@
 //!
 //! # Example
 //!
-//! Every reported value is the median over the rounds of a run:
+//! Every value of a comparison is the median over the rounds of a run:
 //!
 //! ```
 //! use kontiki_benches::compare::{KONTIKI, Metric, Results, Sample};
@@ -28,6 +32,14 @@
 //! assert_eq!(results.median(KONTIKI, "put 10x100", Metric::Rate), Some(120_000.0));
 //! ```
 
-pub mod streams;
-
+mod command;
 pub mod compare;
+mod disk_space;
+mod host;
+mod options;
+mod parts;
+mod report;
+pub mod streams;
+mod targets;
+
+pub use command::run;

@@ -10,7 +10,7 @@
 //!   responses. Run it with `cargo xtask diff`.
 //! - The test target in `tests/process` subjects real server processes to kills, power cuts, network
 //!   partitions, floods and resource limits. Run it with `cargo xtask process`.
-//! - [`scenarios`] holds the parts of those tests that `benches/targets` also times.
+//! - [`scenarios`] holds the parts of those tests that the benchmarks also time.
 //!
 //! The deterministic simulator, which does link Kontiki's engine, is the separate crate in `tests/sim`.
 //! `docs/internals/testing/README.md` describes all the test layers.

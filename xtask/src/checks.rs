@@ -204,7 +204,7 @@ pub(crate) fn release() -> Vec<Check> {
 fn builds() -> Vec<Check> {
     let tests = || Step::cargo(["test", "--workspace", "--no-run"]);
     let debug = [tests(), tests().args(["--test", "process", "--test", "long_runs"])];
-    let programs = ["kontiki", "differential", "counts", "costs", "targets"].map(build_program);
+    let programs = ["kontiki", "differential", "counts", "costs", "bench"].map(build_program);
     let suite =
         |name| check(&format!("build/{name}"), [script(&format!("borrowed/{name}/run.sh"), &["--build"])]);
     vec![
@@ -327,10 +327,17 @@ fn compatibility_checks() -> Vec<Check> {
 /// or do not concern time.
 fn sharing_checks() -> [Check; 2] {
     // Every load runs on loopback and on the slow link. The other settings get the large requests and the lists.
-    let neighbours = ["neighbours", "--rows", "loopback/,slow/,puts-100kb,puts-1mb,lists"];
+    let neighbours = [
+        "neighbours",
+        "--only=loopback/",
+        "--only=slow/",
+        "--only=puts-100kb",
+        "--only=puts-1mb",
+        "--only=lists",
+    ];
     [&neighbours[..], &["overload"]].map(|args| {
         let server_flags = ["--", "--kontiki-threads=3", "--kontiki-io-backend=epoll"];
-        let steps = program("targets", &[args, &server_flags].concat());
+        let steps = program("bench", &[args, &server_flags].concat());
         packaged_check(&format!("sharing/{}", args[0]), 200, steps).after(&[DEBUG, ETCD]).locks("sharing")
     })
 }

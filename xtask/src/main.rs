@@ -61,12 +61,9 @@ enum Command {
         #[command(flatten)]
         options: SuiteOptions,
     },
-    /// Benchmark Kontiki, etcd and other stores alternately, and write a report
+    /// Measure a real server beside etcd and other stores, check its timing targets, and write reports
     #[command(disable_help_flag = true)]
     Bench(Forwarded),
-    /// Measure latencies and times of a real server, and compare them with their targets
-    #[command(disable_help_flag = true)]
-    Targets(Forwarded),
 }
 
 /// Arguments that are passed unchanged to a test program, which also handles `--help`.
@@ -133,12 +130,9 @@ fn main() -> ExitCode {
         Command::Tour(options) => tour::run(&options),
         Command::Borrowed { suite, options } => run_suite(suite, &options),
         Command::Bench(Forwarded { args }) => {
-            build_optimized_server(&args)
-                && program("kontiki-benches", "compare", &["--release"], &args).run()
-        }
-        Command::Targets(Forwarded { args }) => {
-            build_optimized_server(&args)
-                && program("kontiki-benches", "targets", &["--release"], &args).run()
+            // Without arguments, the program only lists its parts.
+            (args.is_empty() || build_optimized_server(&args))
+                && program("kontiki-benches", "bench", &["--release"], &args).run()
         }
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }

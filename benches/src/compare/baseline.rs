@@ -12,7 +12,7 @@ const HEADER: &str = "| Scenario | Metric | Kontiki | Baseline | Ratio | Ratio i
 /// Returns a Markdown table with the ratios of Kontiki's results to those of the baseline, or an empty
 /// string if there is no baseline. The table covers the rate, the CPU time, the p99 latency, the bytes
 /// written and all single-value measurements.
-pub fn baseline_table(results: &Results) -> String {
+pub(super) fn baseline_table(results: &Results) -> String {
     let mut rows = String::new();
     for scenario in results.scenarios(|_| true) {
         let metrics = match results.unit(scenario) {

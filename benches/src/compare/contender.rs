@@ -77,12 +77,9 @@ pub struct NotInstalled {
 
 impl Contender {
     /// Returns a contender that implements the etcd API and runs all scenarios.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error that includes the advice in `remedy` if `path` is not a file.
-    pub fn with_etcd_api(name: &str, path: &Path, remedy: &str) -> Result<Contender, StartError> {
-        Ok(Contender { binary: Binary::at(name, path, remedy)?, protocol: Protocol::Etcd, basic_only: false })
+    pub fn with_etcd_api(name: &str, binary: Binary) -> Contender {
+        let binary = Binary { name: name.to_owned(), ..binary };
+        Contender { binary, protocol: Protocol::Etcd, basic_only: false }
     }
 
     /// Returns a copy of this contender with a new name and one more flag. The copy runs only the basic

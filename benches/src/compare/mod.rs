@@ -1,18 +1,17 @@
-//! Runs the same benchmarks against several servers and writes a report.
+//! The comparisons, which are the parts that run the same scenarios against several servers and report their medians.
 //!
 //! This module and its reports use the following terms:
 //!
 //! - A *contender* is a server that takes part, such as Kontiki, etcd 3.7 or Redis ([`Contender`]).
 //! - A *scenario* is one named measurement, such as `put 10x100`.
-//! - A *part* is a group of scenarios that share a setup, such as a three-member cluster ([`Part`]).
 //! - A *round* runs a part once on each contender. Contenders thus alternate, and a change in the speed of
 //!   the machine affects all of them alike. Reports show the median over the rounds ([`Results`]).
 //!
 //! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
 //! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
-//! of the other stores. `counters` and `host` read from the kernel, `cpus` divides the CPUs, and `volume` imitates a
-//! cloud volume. `report` writes the files, with the help of `baseline` and `chart`. `fixed_load` is the load of the
-//! parts that run at a fixed rate, and `args` defines the command line.
+//! of the other stores. `counters` reads from the kernel, `cpus` divides the CPUs, and `volume` imitates a cloud volume.
+//! `tables` formats the results, with the help of `baseline` and `chart`. `fixed_load` is the load of the parts that run at
+//! a fixed rate, and `args` defines the options of the comparisons.
 
 mod args;
 mod baseline;
@@ -26,17 +25,16 @@ mod cpus;
 mod etcd_benchmark;
 mod failover;
 mod fixed_load;
-mod host;
 mod idle;
 mod node_leases;
 mod pipeline;
 mod rates;
 mod redis;
-mod report;
 mod restart;
 mod results;
 mod scenario;
 mod stalls;
+mod tables;
 mod tail;
 mod updates;
 mod volume;
@@ -45,114 +43,141 @@ mod zookeeper;
 
 use std::error::Error;
 
-use clap::ValueEnum;
+use anyhow::anyhow;
 
-pub use args::Args;
-pub use baseline::baseline_table;
+pub(crate) use args::Args;
 pub use contender::{BASELINE, Contender, ETCD, KONTIKI, NO_FSYNC, NotInstalled, Protocol, RunningServer};
 pub use cpus::Cpus;
-pub use report::Report;
 pub use results::{Cost, Metric, Results, Sample};
 pub use scenario::{Options, SCENARIOS, Scenario};
+pub(crate) use tables::summarize;
+pub(crate) use updates::{CLUSTER_UPDATES, PLAN as UPDATE_PLAN, VOLUME_UPDATES};
 
-/// A group of scenarios that share a setup. Each part starts with empty stores.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Part {
-    /// Request rate, latency and CPU time of a single member under many workloads.
+use crate::host;
+use crate::options::Common;
+use crate::report::Report;
+
+/// A part that compares servers. It starts with empty stores. `crate::parts` has the question that each answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
     Throughput,
-    /// Compare-and-swap of 4 KiB values on one member, on three, and on a limited volume, with compactions.
     Updates,
-    /// CPU time and memory of a server that receives no requests.
     Idle,
-    /// Time to the first read after a graceful shutdown and after kill -9.
     Restart,
-    /// Three members on this host, including the loss of a follower.
     Cluster,
-    /// Latency of three members from a light load to overload, with and without compactions.
     Rates,
-    /// The pause in writes after the leader is killed or frozen.
     Failover,
-    /// The highest sustained rate of Kubernetes node heartbeats over mutual TLS (runs only if named).
     NodeLeases,
-    /// Latency of three members at a moderate rate, during each kind of maintenance (runs only if named).
     Tail,
-    /// Slow syncs of a plain writer, alone and beside each server (runs only if named).
     Stalls,
-    /// Latency of the consistent lists that kube-apiserver answers from its cache (requires --kube-apiserver).
     ConsistentReads,
-    /// Cold starts, old revisions, resuming watches, small members and limited IOPS (runs only if named).
     WorstCases,
-}
-
-impl Part {
-    /// Returns the name of this part on the command line, which is also the default name of its report.
-    pub fn name(self) -> String {
-        self.to_possible_value().expect("no part is hidden").get_name().to_owned()
-    }
-
-    /// Returns whether this part runs if the command line names no part.
-    fn runs_by_default(self) -> bool {
-        !matches!(self, Part::NodeLeases | Part::Tail | Part::Stalls | Part::WorstCases)
-    }
-
-    /// Returns whether `contender` takes part.
-    fn includes(self, contender: &Contender) -> bool {
-        self == Part::Throughput || !contender.basic_only
-    }
 }
 
 /// A function that runs one round of a part on one contender. Its third argument is the number of the round.
 type RunRound = fn(&Contender, &Options, usize, &mut Results) -> Result<(), Box<dyn Error>>;
 
-/// Runs all rounds of `parts` and adds the measurements to `results`.
-///
-/// # Errors
-///
-/// Returns an error if a server cannot be started or a measurement fails. `results` then holds everything
-/// that was measured before the error.
-pub fn run_parts(
-    contenders: &[Contender],
-    parts: &[Part],
-    options: &Options,
-    results: &mut Results,
-) -> Result<(), Box<dyn Error>> {
-    for &part in parts {
-        let included: Vec<_> = contenders.iter().filter(|contender| part.includes(contender)).collect();
-        let (rounds, run_round): (usize, RunRound) = match part {
-            Part::Throughput => (options.rounds, scenario::run_scenarios),
-            Part::Updates => (options.rounds, updates::run_updates),
-            Part::Cluster => (options.rounds, cluster::run_cluster),
-            Part::Rates => (options.rounds, rates::run_rates),
-            Part::Failover => (options.rounds, failover::run_failover),
-            Part::Tail => (options.rounds, tail::run_tail),
-            Part::ConsistentReads => (options.rounds, consistent_reads::run_consistent_reads),
-            Part::Idle => (options.idle_rounds, |contender, options, _, results| {
+impl Comparison {
+    /// Runs all rounds, adds the measurements to `results`, and describes the setup in `report`. The calling thread stays on
+    /// the CPUs of the load generator.
+    ///
+    /// Fails if a server cannot be started or a measurement fails. `results` then holds everything that was measured before.
+    pub(crate) fn run(
+        self,
+        common: &Common,
+        args: &Args,
+        results: &mut Results,
+        report: &mut Report,
+    ) -> anyhow::Result<()> {
+        let (cpus, options) = (Cpus::claim()?, args.options(common));
+        let mut contenders = args.contenders(common)?;
+        contenders.retain(|contender| self == Comparison::Throughput || !contender.basic_only);
+        contenders.iter_mut().for_each(|contender| contender.binary.launcher = cpus.launcher());
+        report.describe("Use of the CPUs", cpus);
+        self.describe(&contenders, &options, report);
+        self.run_rounds(&contenders.iter().collect::<Vec<_>>(), &options, results)
+            .map_err(|error| anyhow!("{error}"))
+    }
+
+    fn run_rounds(
+        self,
+        contenders: &[&Contender],
+        options: &Options,
+        results: &mut Results,
+    ) -> Result<(), Box<dyn Error>> {
+        let (rounds, run_round): (usize, RunRound) = match self {
+            Comparison::Throughput => (options.rounds, scenario::run_scenarios),
+            Comparison::Updates => (options.rounds, updates::run_updates),
+            Comparison::Cluster => (options.rounds, cluster::run_cluster),
+            Comparison::Rates => (options.rounds, rates::run_rates),
+            Comparison::Failover => (options.rounds, failover::run_failover),
+            Comparison::Tail => (options.rounds, tail::run_tail),
+            Comparison::ConsistentReads => (options.rounds, consistent_reads::run_consistent_reads),
+            Comparison::Idle => (options.idle_rounds, |contender, options, _, results| {
                 idle::run_idle(contender, options, results)
             }),
             // The remaining parts run their rounds themselves, because they keep state between them.
-            Part::Restart => {
-                restart::run_restarts(&included, options, results)?;
-                continue;
-            }
-            Part::NodeLeases => {
-                node_leases::run_node_leases(&included, options, results)?;
-                continue;
-            }
-            Part::Stalls => {
-                stalls::run_stalls(&included, options, results)?;
-                continue;
-            }
-            Part::WorstCases => {
-                worst_cases::run_worst_cases(&included, options, results)?;
-                continue;
-            }
+            Comparison::Restart => return restart::run_restarts(contenders, options, results),
+            Comparison::NodeLeases => return node_leases::run_node_leases(contenders, options, results),
+            Comparison::Stalls => return stalls::run_stalls(contenders, options, results),
+            Comparison::WorstCases => return worst_cases::run_worst_cases(contenders, options, results),
         };
         for round in 1..=rounds {
-            for contender in &included {
+            for contender in contenders {
                 results.begin_round(round, &contender.binary.name);
                 run_round(contender, options, round, results)?;
             }
         }
+        Ok(())
     }
-    Ok(())
+
+    /// Adds the servers, the data and the durations to the setup of `report`.
+    fn describe(self, contenders: &[Contender], options: &Options, report: &mut Report) {
+        for Contender { binary, protocol, .. } in contenders {
+            match protocol {
+                Protocol::Etcd => report.describe_servers([binary]),
+                Protocol::Redis => {
+                    report
+                        .describe(&binary.name, host::version(&binary.path) + ", with `appendfsync always`");
+                }
+                Protocol::ZooKeeper => {
+                    report.describe(&binary.name, "the version of the installed Debian package")
+                }
+            }
+        }
+        if let Some(program) = &options.kube_apiserver {
+            report.describe("kube-apiserver", host::version(program));
+        }
+        report.describe("Flags for Kontiki and etcd", format!("`{}`", contender::ETCD_FLAGS.join(" ")));
+
+        let Options { rounds, idle_rounds, duration, keys, value_len, sustain, .. } = *options;
+        let objects = format!("{keys} objects of {} bytes", node_leases::LEASE_LEN);
+        match self {
+            Comparison::NodeLeases => {
+                let interval = sustain / node_leases::COMPACTIONS;
+                let rate = format!(
+                    "each rate was sustained once for {sustain:?}, with a compaction every {interval:?}"
+                );
+                report.describe("Node leases", format!("{objects}; {rate}"));
+            }
+            Comparison::Stalls => {
+                report.describe("Rounds", format!("{rounds}, with {sustain:?} for each server"))
+            }
+            Comparison::Idle => report.describe("Rounds of the idle measurements", idle_rounds),
+            _ => report.describe("Rounds", format!("{rounds}, with {duration:?} per scenario")),
+        }
+        if matches!(
+            self,
+            Comparison::Throughput | Comparison::Idle | Comparison::Restart | Comparison::Cluster
+        ) {
+            report.describe(
+                "Data",
+                format!("{keys} random keys of 16 bytes, with values of {value_len} bytes"),
+            );
+        }
+        if matches!(self, Comparison::Rates | Comparison::Stalls | Comparison::Tail) {
+            let priority = if host::allows_realtime_priority() { "real-time" } else { "normal" };
+            report.describe("Fixed rates", format!("{objects}, and clients with {priority} priority"));
+        }
+    }
 }

@@ -12,6 +12,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kontiki_tests::harness::memory::{anonymous_bytes, resident_bytes};
 use kontiki_tests::harness::server::{Binary, Server, Site};
 use kontiki_tests::harness::wire::{Conn, Request};
 use load::{LoadMode, Method, Plan, key_bytes};
@@ -159,25 +160,13 @@ fn drop_caches() -> bool {
 
 /// Returns the resident set size of a process in megabytes.
 pub(super) fn resident_mb(id: u32) -> io::Result<f64> {
-    status_mb(id, "VmRSS:")
+    Ok(resident_bytes(id)? as f64 / 1e6)
 }
 
 /// Returns the resident anonymous memory of a process in megabytes. Unlike mapped files, the kernel cannot
 /// reclaim it without swap.
 pub(super) fn anonymous_mb(id: u32) -> io::Result<f64> {
-    status_mb(id, "RssAnon:")
-}
-
-fn status_mb(id: u32, label: &str) -> io::Result<f64> {
-    let status = fs::read_to_string(format!("/proc/{id}/status"))?;
-    status_kib(&status, label)
-        .map(|kib| kib as f64 * 1024.0 / 1e6)
-        .ok_or_else(|| io::Error::other(format!("no {label} in {status}")))
-}
-
-fn status_kib(status: &str, label: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(label))?;
-    line.trim().strip_suffix(" kB")?.parse().ok()
+    Ok(anonymous_bytes(id)? as f64 / 1e6)
 }
 
 /// Returns the total length of the files under `folder` in megabytes. Files that are deleted during the scan
@@ -207,7 +196,6 @@ mod tests {
 
     #[test]
     fn resident_size_and_replayed_entries_are_parsed() {
-        assert_eq!(status_kib("Name:\tx\nVmHWM:\t 9 kB\nVmRSS:\t  1234 kB\n", "VmRSS:"), Some(1234));
         assert!(resident_mb(std::process::id()).unwrap() > 0.0);
         let log = ["x".to_owned(), r#"{"msg":"starting etcd server","replayed-entries":7}"#.to_owned()];
         assert_eq!(replayed(&log), Some(7.0));

@@ -12,6 +12,7 @@ use kontiki_tests::harness::server::Server;
 use kontiki_tests::harness::wire::{Conn, Request, frame_message};
 use load::{LoadMode, Method, Plan, Summary, Workload, key_bytes};
 
+use crate::options::Selection;
 use crate::streams::{
     Mix, MixPlan, MixSummary, ReadKind, ReadPlan, RenewalPlan, Renewals, WatchPlan, WatchScope, Watchers,
     run_reads,
@@ -149,17 +150,14 @@ pub struct Options {
     pub sustain: Duration,
     /// The program for the `consistent-reads` part.
     pub kube_apiserver: Option<PathBuf>,
-    /// If not empty, a scenario runs only if its name contains one of these texts.
-    pub only: Vec<String>,
-    /// Whether the texts in `only` must equal the whole name of a scenario.
-    pub exact: bool,
+    /// The scenarios that run.
+    pub(crate) selection: Selection,
 }
 
 impl Options {
     /// Returns whether `--only` selects the scenario `name`.
     pub(super) fn is_selected(&self, name: &str) -> bool {
-        let matches = |text: &String| if self.exact { name == text } else { name.contains(text.as_str()) };
-        self.only.is_empty() || self.only.iter().any(matches)
+        self.selection.includes(name)
     }
 
     /// Returns a workload of single-key requests over all keys of the store.

@@ -20,15 +20,15 @@ use super::volume::{NO_VOLUME, Volume};
 
 /// The names of the four measurements in reports.
 pub(super) const UPDATES: &str = "compare-and-swap 4 KiB 70x4";
-pub(super) const CLUSTER_UPDATES: &str = "3 members: compare-and-swap 4 KiB 70x4";
-pub(super) const VOLUME_UPDATES: &str = "compare-and-swap 4 KiB 70x4, 500 IOPS";
+pub(crate) const CLUSTER_UPDATES: &str = "3 members: compare-and-swap 4 KiB 70x4";
+pub(crate) const VOLUME_UPDATES: &str = "compare-and-swap 4 KiB 70x4, 500 IOPS";
 const UPDATE_MEMORY: &str = "anonymous memory after 40 s of compare-and-swap at 4000/s";
 
 /// The limit of a small cloud volume. With several thousand, a small host would limit etcd before the volume does.
 const VOLUME_IOPS: u32 = 500;
 
 /// Compactions are frequent, so that a measurement of a few seconds contains several.
-const PLAN: UpdatePlan = UpdatePlan {
+pub(crate) const PLAN: UpdatePlan = UpdatePlan {
     prefix: "/registry/pods/default/",
     objects: 2_800,
     value_len: 4096,

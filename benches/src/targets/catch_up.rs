@@ -16,8 +16,10 @@ use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
 use load::{LoadMode, Method, Plan, Workload};
 
+use super::side_by_side::{measure_both, plan, run_load};
+use super::{RunRow, run_rows};
+use crate::options::Common;
 use crate::report::Report;
-use crate::side_by_side::{measure_both, plan, run_load};
 
 /// The index of the member that is stopped and returns.
 const RETURNING: usize = 2;
@@ -44,41 +46,53 @@ struct Return {
     leader_memory_mb: u64,
 }
 
+/// Measures the selected rows.
+pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
+    let rows: [(_, RunRow<'_>); 3] = [
+        ("under-writes", &|report| under_writes(common, report)),
+        ("slow-link", &|report| slow_link(common, report)),
+        ("log-memory", &|report| log_memory(common, report)),
+    ];
+    run_rows(&rows, &common.selection, report)
+}
+
 /// Returns a member to a store of 1 GB over a link of 60 MB/s, under 24 MB/s of writes.
-pub(crate) fn under_writes(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
+fn under_writes(common: &Common, report: &mut Report) -> Result<()> {
     let [keys, link_rate, puts_per_second] =
-        [50_000, 60_000_000, 1_200].map(|full| full * size_percent / 100);
+        [50_000, 60_000_000, 1_200].map(|full| full * common.size_percent() / 100);
     let flags = ["--election-timeout=5000", "--quota-backend-bytes=8589934592"];
-    let figures =
-        measure_both(binary, &flags, |binary| return_member(binary, keys, link_rate, puts_per_second))?;
+    let figures = measure_both(common, &flags, report, |binary| {
+        return_member(binary, keys, link_rate, puts_per_second)
+    })?;
     report.at_most("snapshots", figures.snapshots, 1);
     report.at_most("the leader's anonymous memory in MB", figures.leader_memory_mb, 150);
     Ok(())
 }
 
 /// Returns a member to an idle store of 24 MiB over a link of 16 Mbit/s.
-pub(crate) fn slow_link(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
-    let [keys, link_rate] = [(24 << 20) / VALUE_BYTES, 2_000_000].map(|full| full * size_percent / 100);
+fn slow_link(common: &Common, report: &mut Report) -> Result<()> {
+    let [keys, link_rate] =
+        [(24 << 20) / VALUE_BYTES, 2_000_000].map(|full| full * common.size_percent() / 100);
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=5"];
-    let figures = measure_both(binary, &flags, |binary| return_member(binary, keys, link_rate, 0))?;
+    let figures = measure_both(common, &flags, report, |binary| return_member(binary, keys, link_rate, 0))?;
     report.at_most("bytes sent, against the size of the values", figures.bytes_ratio, 1.1);
     Ok(())
 }
 
 /// Compares the memory of the members of a cluster with that of a single member, after 350,000 small puts.
-pub(crate) fn log_memory(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
+fn log_memory(common: &Common, report: &mut Report) -> Result<()> {
     let largest_member = |binary: &Binary, members: usize| -> Result<f64> {
         let scratch = Scratch::new("log-memory")?;
         let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), members)?;
         let workload = Workload { method: Method::Put, prefix: "bench/", keys: 1024, value_len: 400 };
         let puts = plan(workload, LoadMode::ClosedLoop { streams: 64 }, FILL_TIMEOUT);
-        let puts = Plan { connections: 8, requests: Some(3_500 * size_percent), ..puts };
+        let puts = Plan { connections: 8, requests: Some(3_500 * common.size_percent()), ..puts };
         run_load(cluster.clients()[cluster.wait_leader()?], &puts)?;
         let sizes =
             (0..members).map(|index| memory_bytes(&mut cluster, index)).collect::<Result<Vec<_>>>()?;
         Ok(sizes.into_iter().max().unwrap_or(0) as f64 / 1e6)
     };
-    let ratio = measure_both(binary, &["--election-timeout=5000"], |binary| {
+    let ratio = measure_both(common, &["--election-timeout=5000"], report, |binary| {
         let (single, member) = (largest_member(binary, 1)?, largest_member(binary, 3)?);
         println!(
             "    single member: {single:.0} MB; largest of three: {member:.0} MB ({:.2} times)",

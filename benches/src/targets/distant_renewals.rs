@@ -4,8 +4,6 @@
 //! of every response.
 
 use std::fmt::Write;
-use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -18,30 +16,30 @@ use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 use prost::Message;
 
-use crate::report::{Report, describe_setup};
+use crate::options::Common;
+use crate::report::Report;
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const LEASES: i64 = 1_000;
 const TTL_SECONDS: i64 = 3_600;
-const ROUNDS: usize = 3;
 const ROUND_TIME: Duration = Duration::from_secs(4);
 /// The lowest accepted ratio of the subject's rate to etcd's.
 const RATIO_MIN: f64 = 20.0;
 
-/// Takes the measurements, and writes them to the file `table`.
-pub(crate) fn run(subject: &Binary, table: &Path, report: &mut Report) -> Result<()> {
+/// Takes the measurements.
+pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
+    let (servers, rounds) = ([common.subject()?, common.etcd()?], common.rounds(3));
+    report.describe_servers(&servers);
     let mut text = format!(
-        "# Lease renewals between distant members\n\n\
-         `cargo xtask targets distant-renewals` renews {LEASES} leases on one stream through a follower. A round trip between\n\
-         members takes {ROUND_TRIP:?}. The servers alternate in {ROUNDS} rounds of {ROUND_TIME:?}. The table gives the median \
-         of the renewals\nper second, and their range.\n\n{}\n\
-         | Members | Kontiki | etcd | Ratio | Target |\n|---:|---:|---:|---:|---:|\n",
-        describe_setup(subject)?
+        "\n## Lease renewals between distant members\n\n\
+         One stream renews {LEASES} leases through a follower. A round trip between members takes {ROUND_TRIP:?}. The servers \
+         alternate in\n{rounds} rounds of {ROUND_TIME:?}. The table gives the median of the renewals per second, and their \
+         range.\n\n\
+         | Members | Kontiki | etcd | Ratio | Target |\n|---:|---:|---:|---:|---:|\n"
     );
-    let servers = [subject.clone(), Binary::etcd()?];
     for members in [3, 5] {
         let mut rates = [Vec::new(), Vec::new()];
-        for _ in 0..ROUNDS {
+        for _ in 0..rounds {
             for (server, rates) in servers.iter().zip(&mut rates) {
                 rates.push(measure(server, members)?);
             }
@@ -49,9 +47,9 @@ pub(crate) fn run(subject: &Binary, table: &Path, report: &mut Report) -> Result
         write!(text, "| {members} ")?;
         for rates in &mut rates {
             rates.sort_by(f64::total_cmp);
-            write!(text, "| {:.0} ({:.0} to {:.0}) ", rates[ROUNDS / 2], rates[0], rates[ROUNDS - 1])?;
+            write!(text, "| {:.0} ({:.0} to {:.0}) ", rates[rounds / 2], rates[0], rates[rounds - 1])?;
         }
-        let [subject_rate, etcd_rate] = rates.map(|rates| rates[ROUNDS / 2]);
+        let [subject_rate, etcd_rate] = rates.map(|rates| rates[rounds / 2]);
         let ratio = subject_rate / etcd_rate;
         writeln!(text, "| {ratio:.0} | {RATIO_MIN} |")?;
         if ratio < RATIO_MIN {
@@ -60,8 +58,8 @@ pub(crate) fn run(subject: &Binary, table: &Path, report: &mut Report) -> Result
             ));
         }
     }
-    println!("{text}");
-    fs::write(table, text).with_context(|| format!("cannot write {}", table.display()))
+    report.append(&text);
+    Ok(())
 }
 
 /// Starts a cluster of `members`, and returns its renewals per second.

@@ -22,6 +22,8 @@ use kontiki_tests::harness::server::{Binary, Server};
 use kontiki_tests::scenarios::floods::{FLOODS, FloodedServer};
 use kontiki_tests::scenarios::stall;
 
+use super::{RunRow, run_rows};
+use crate::options::Common;
 use crate::report::Report;
 
 /// The number of concurrent lists.
@@ -62,8 +64,38 @@ impl<R: FnMut() -> Result<()> + Send> TimedClient<R> {
     }
 }
 
+/// The command-line options of the part.
+#[derive(Debug, clap::Args)]
+#[group(id = "interference")]
+pub(crate) struct Options {
+    /// Use large stores and many samples for lists and floods, and remove the allowances for noise from their targets
+    #[arg(long)]
+    full: bool,
+
+    /// Act as the listing clients of the row `lists`, against this server
+    #[arg(long, hide = true)]
+    list_from: Option<SocketAddr>,
+}
+
+/// Sends the lists if this process is the child that [`lists`] has started for them, and returns `None` otherwise.
+pub(crate) fn run_as_child(options: &Options) -> Option<Result<()>> {
+    options.list_from.map(run_listing_clients)
+}
+
+/// Measures the selected rows.
+pub(crate) fn run(common: &Common, options: &Options, report: &mut Report) -> Result<()> {
+    let subject = common.subject()?;
+    report.describe_servers([&subject]);
+    let rows: [(_, RunRow<'_>); 3] = [
+        ("lists", &|report| lists(&subject, options.full, report)),
+        ("floods", &|report| floods(&subject, options.full, report)),
+        ("stalled-reads", &|report| stalled_reads(&subject, report)),
+    ];
+    run_rows(&rows, &common.selection, report)
+}
+
 /// Measures puts while 100 clients each list the whole store in one response.
-pub(crate) fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     // The baseline should include a checkpoint, because those delay puts too.
     let (objects, baseline_seconds) = if full { (300_000, 40) } else { (20_000, 5) };
     let server = Server::start(binary, &[LARGE_QUOTA])?;
@@ -79,7 +111,7 @@ pub(crate) fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<
         // The clients get their own process because a hundred threads contend for their shared address space,
         // which would delay the client whose latency is measured.
         let status = Command::new(std::env::current_exe()?)
-            .arg(format!("--list-from={}", server.client()))
+            .args(["interference", &format!("--list-from={}", server.client())])
             .status()?;
         ensure!(status.success(), "the listing clients failed with {status}");
         Ok(())
@@ -91,7 +123,7 @@ pub(crate) fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<
 }
 
 /// Sends the concurrent lists of [`lists`] to `address`. It lowers the priority of the calling thread.
-pub(crate) fn run_listing_clients(address: SocketAddr) -> Result<()> {
+fn run_listing_clients(address: SocketAddr) -> Result<()> {
     use_idle_priority();
     let (begin, quota) = (Barrier::new(LISTS as usize), CpuQuota::new(LISTING_CPU_PERCENT));
     let list = |_| {
@@ -105,7 +137,7 @@ pub(crate) fn run_listing_clients(address: SocketAddr) -> Result<()> {
 }
 
 /// Measures a well-behaved client during each flood.
-pub(crate) fn floods(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+fn floods(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let duration = Duration::from_secs(if full { 30 } else { 2 });
     let flooded = FloodedServer::start(binary)?;
     let mut client = TimedClient { request: flooded.well_behaved_client()?, pause: Duration::ZERO };
@@ -124,7 +156,7 @@ pub(crate) fn floods(binary: &Binary, full: bool, report: &mut Report) -> Result
 }
 
 /// Measures gets and puts of cached keys while other clients keep reading keys whose disk reads are stalled.
-pub(crate) fn stalled_reads(binary: &Binary, report: &mut Report) -> Result<()> {
+fn stalled_reads(binary: &Binary, report: &mut Report) -> Result<()> {
     let server = stall::start(binary)?;
     let address = server.client();
     let baseline = use_resident_keys(address)?;

@@ -8,8 +8,8 @@ use kontiki_tests::harness::memory::resident_bytes;
 use kontiki_tests::harness::server::{Binary, Process};
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
+use super::filled_etcd::{STEP_TIMEOUT, member_dir};
 use crate::disk_space::allocated_bytes;
-use crate::filled_etcd::{STEP_TIMEOUT, member_dir};
 
 /// The text that precedes the index of the last applied entry in a line of progress.
 const PROGRESS: &str = "prepared at entry ";

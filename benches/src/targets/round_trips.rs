@@ -19,8 +19,9 @@ use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
 use load::{LoadMode, Method, Target, Workload};
 
+use super::side_by_side::{measure_both, plan, run_load};
+use crate::options::Common;
 use crate::report::Report;
-use crate::side_by_side::{measure_both, plan, run_load};
 
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 /// The duration of each row at full size.
@@ -49,10 +50,11 @@ const ROWS: [Row; 5] = [
     ("read on the leader, 200 per second", Method::Get, STEADY, Via::Leader, 1.2),
 ];
 
-/// Takes the measurements. Each row runs for `size_percent` of its full duration.
-pub(crate) fn run(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
-    let duration = ROW_TIME.mul_f64(size_percent as f64 / 100.0);
-    let figures = measure_both(binary, &["--election-timeout=3000"], |binary| measure(binary, duration))?;
+/// Takes the measurements.
+pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
+    let duration = ROW_TIME.mul_f64(common.size_percent() as f64 / 100.0);
+    let figures =
+        measure_both(common, &["--election-timeout=3000"], report, |binary| measure(binary, duration))?;
     for ((name, target), round_trips) in rows().map(|(name, _, (.., target))| (name, target)).zip(figures) {
         report.at_most(&name, round_trips, target);
     }

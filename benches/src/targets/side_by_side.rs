@@ -6,20 +6,25 @@ use anyhow::{Result, ensure};
 use kontiki_tests::harness::server::Binary;
 use load::{LoadMode, Plan, Summary, Target, Workload};
 
-/// Calls `measure` for etcd and then for `subject`, each with `flags` added. Returns the subject's figures,
+use crate::options::Common;
+use crate::report::Report;
+
+/// Calls `measure` for etcd and then for the subject, each with `flags` added. Returns the subject's figures,
 /// to which the targets apply. A failure of etcd is printed, and does not end the measurement.
 pub(crate) fn measure_both<T>(
-    subject: &Binary,
+    common: &Common,
     flags: &[&str],
+    report: &mut Report,
     measure: impl Fn(&Binary) -> Result<T>,
 ) -> Result<T> {
-    let etcd = Binary::etcd()?.with_flags(flags);
+    let (subject, etcd) = (common.subject()?, common.etcd()?);
+    report.describe_servers([&subject, &etcd]);
     println!("  {}", etcd.path.display());
-    if let Err(error) = measure(&etcd) {
+    if let Err(error) = measure(&etcd.with_flags(flags)) {
         println!("    failed: {error:#}");
     }
     println!("  {}", subject.path.display());
-    measure(&subject.clone().with_flags(flags))
+    measure(&subject.with_flags(flags))
 }
 
 /// Returns a plan for one connection that runs for `duration`.

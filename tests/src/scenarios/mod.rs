@@ -1,7 +1,7 @@
-//! Scenarios that are used both by a process test and by the program `targets` in `benches/targets`.
+//! Scenarios that are used both by a process test and by the part `interference` of `cargo xtask bench`.
 //!
 //! A scenario fails if the server behaves incorrectly. It returns the times that it measured and never
-//! compares them with a limit: the test ignores them, and `targets` holds the limits.
+//! compares them with a limit: the test ignores them, and the benchmark holds the limits.
 
 pub mod floods;
 pub mod stall;

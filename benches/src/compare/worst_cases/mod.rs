@@ -10,7 +10,6 @@ mod limited_iops;
 
 use std::error::Error;
 use std::io;
-use std::process::Command;
 
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
@@ -23,6 +22,7 @@ use super::contender::Contender;
 use super::idle::{cpu_percent, settle};
 use super::results::Results;
 use super::scenario::Options;
+use crate::disk_space::allocated_bytes;
 use limited_iops::{COLD_LIST, LIMITED_PUTS};
 
 /// The names of this module's two measurements in reports.
@@ -99,10 +99,7 @@ fn small_directory_mb(contender: &Contender, options: &Options) -> Result<f64, B
     settle(&[server.id()])?;
     // A graceful shutdown might free space that a running member needs.
     let site = server.kill()?;
-    let output = Command::new("du").args(["-s", "-B1"]).arg(site.data_dir()).output()?;
-    check(output.status.success(), "du cannot read the data directory")?;
-    let bytes: f64 = String::from_utf8(output.stdout)?.split('\t').next().unwrap_or_default().parse()?;
-    Ok(bytes / 1e6)
+    Ok(allocated_bytes(&site.data_dir()) as f64 / 1e6)
 }
 
 /// Returns the CPU usage of an empty member that has the threads of a host with eight or more CPUs.

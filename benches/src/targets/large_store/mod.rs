@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wire::Request;
 use prost::Message;
 
+use crate::options::Common;
 use crate::report::Report;
 use members::{Endpoint, Members, Usage};
 use objects::Objects;
@@ -33,39 +33,47 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The disk space that one member's directory or one snapshot may take, in percent of the values.
 const COPY_PERCENT: u64 = 130;
 
-/// The size of the store and of its members.
+/// The command-line options of the part.
 #[derive(Debug, clap::Args)]
+#[group(id = "large-store")]
 pub(crate) struct Options {
-    /// For large-store: the size of the values. It is reduced if the disk is too small
-    #[arg(long, value_name = "N", default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(10..))]
-    store_mb: u64,
+    /// The size of the values. It is reduced if the disk is too small [default: 30000, or 3000 with --quick]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(10..))]
+    store_mb: Option<u64>,
 
-    /// For large-store: the number of members
+    /// The number of requests per second
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
+    rate: u64,
+
+    /// The number of members
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
 
-    /// For large-store: the memory limit of each member, including its page cache
+    /// The memory limit of each member, including its page cache
     #[arg(long, value_name = "N", default_value_t = 1024)]
     memory_mib: u64,
 
-    /// For large-store: leave out the snapshot and the steps after it, which need disk space for another copy
+    /// Leave out the snapshot and the steps after it, which need disk space for another copy
     #[arg(long)]
     skip_copies: bool,
 }
 
 /// The duration and the rate of the mix.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Load {
-    pub minutes: u64,
+struct Load {
+    minutes: u64,
     /// Requests per second.
-    pub rate: u64,
+    rate: u64,
 }
 
 /// Takes the measurement, and reports the kills for lack of memory even if it fails.
-pub(crate) fn run(binary: &Binary, options: &Options, load: Load, report: &mut Report) -> Result<()> {
+pub(crate) fn run(common: &Common, options: &Options, report: &mut Report) -> Result<()> {
+    let (binary, load) = (common.subject()?, Load { minutes: common.minutes(), rate: options.rate });
+    report.describe_servers([&binary]);
+    let store_mb = options.store_mb.unwrap_or(30_000 * common.size_percent() / 100);
     let scratch = Scratch::new("large-store")?;
     let fitting_bytes = fitting_value_bytes(scratch.path())? / u64::from(options.members);
-    let objects = Objects::of_size((options.store_mb * 1_000_000).min(fitting_bytes));
+    let objects = Objects::of_size((store_mb * 1_000_000).min(fitting_bytes));
     println!(
         "  {}: {} objects with {:.1} GB of values, on {} member(s) with {} MiB of memory each",
         binary.path.display(),
@@ -74,7 +82,7 @@ pub(crate) fn run(binary: &Binary, options: &Options, load: Load, report: &mut R
         options.members,
         options.memory_mib,
     );
-    let binary = binary.clone().with_flags(&[
+    let binary = binary.with_flags(&[
         &format!("--quota-backend-bytes={}", 2 * objects.bytes() + (256 << 20)),
         "--snapshot-count=10000",
         "--peer-auto-tls",

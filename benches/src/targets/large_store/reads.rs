@@ -96,7 +96,7 @@ mod tests {
         let is_met = |minute: fn(u64) -> Reads| {
             let mut report = Report::default();
             check(&Vec::from_iter((0..20).map(minute)), 100_000_000, &mut report);
-            report.finish()
+            report.problems().is_empty()
         };
         assert!(is_met(|minute| reads(100 + 10 * minute.min(5), 100)));
         assert!(!is_met(|minute| reads(100 + 2 * minute, 100)));

@@ -8,17 +8,16 @@ mod single_run;
 mod table;
 mod verdict;
 
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::background::on_threads;
 use kontiki_tests::harness::server::Binary;
 
-use crate::report::{Report, describe_setup, version};
-use crate::selection::Selection;
+use crate::options::Common;
+use crate::report::Report;
 use row::{CpuDemand, Row, Setting};
 use verdict::{Comparison, Verdict};
 
@@ -26,24 +25,6 @@ use verdict::{Comparison, Verdict};
 const JOBS_PER_CPU: usize = 5;
 /// The time between the starts of the first rows, so that their stores are not all filled at once.
 const STAGGER: Duration = Duration::from_millis(700);
-
-/// The command-line options of the measurement.
-#[derive(Debug, clap::Args)]
-#[group(id = "neighbours")]
-pub(crate) struct Options {
-    /// For neighbours: the ways in which the clients reach the server
-    #[arg(
-        long,
-        value_name = "NAME",
-        value_delimiter = ',',
-        default_value = "loopback,slow,tls,two-connections"
-    )]
-    settings: Vec<Setting>,
-
-    /// For neighbours: an earlier Kontiki. No lease may be lost that it keeps
-    #[arg(long, value_name = "FILE")]
-    previous: Option<PathBuf>,
-}
 
 /// The servers that are compared.
 struct Servers {
@@ -85,21 +66,18 @@ impl Servers {
     }
 }
 
-/// Measures the selected rows, and writes the report to `path`.
-pub(crate) fn run(
-    subject: &Binary,
-    options: &Options,
-    selection: &Selection,
-    path: &Path,
-    report: &mut Report,
-) -> Result<()> {
-    let rows = selection.filter(Row::all(&options.settings))?;
-    let previous = options.previous.as_ref().map(|path| Binary::at("previous", path, "correct --previous"));
-    let previous = previous.transpose()?.map(|binary| Binary { flags: subject.flags.clone(), ..binary });
-    let servers = Servers { kontiki: subject.clone(), etcd: Binary::etcd()?, previous };
+/// Measures the selected rows.
+pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
+    let rows = common.selection.filter(Row::all())?;
+    let servers = Servers { kontiki: common.subject()?, etcd: common.etcd()?, previous: common.baseline()? };
     let cpus = thread::available_parallelism()?.get();
-    let jobs = selection.jobs.map_or(JOBS_PER_CPU * cpus, |jobs| jobs as usize);
-    let mut text = introduction(&servers, jobs)?;
+    let jobs = common.jobs.map_or(JOBS_PER_CPU * cpus, |jobs| jobs as usize);
+    report.describe_servers([&servers.kontiki, &servers.etcd].into_iter().chain(&servers.previous));
+    let [loopback, slow] = [Setting::Loopback, Setting::Slow].map(Setting::duration);
+    report.describe(
+        "Runs",
+        format!("{loopback:?} on loopback, one at a time; {slow:?} at 4 Mbit/s, up to {jobs} at a time"),
+    );
     single_run::CLIENTS.build()?;
 
     println!("  Each run prints the longest waits in seconds, as Kontiki / etcd.");
@@ -112,8 +90,7 @@ pub(crate) fn run(
     }
     results.sort_by_key(|(row, _)| rows.iter().position(|other| other == row));
 
-    text += &table::to_markdown(&results);
-    println!("\n{text}");
+    report.append(&format!("\n## Neighbours\n\n{}", table::to_markdown(&results)));
     for (row, verdict) in &results {
         match verdict {
             Ok(verdict) => {
@@ -124,21 +101,5 @@ pub(crate) fn run(
             Err(error) => report.fail(error),
         }
     }
-    fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
-}
-
-/// Returns the title of the report, and the description of the setup.
-fn introduction(servers: &Servers, jobs: usize) -> Result<String> {
-    Ok(format!(
-        "# Neighbours\n\n\
-         `cargo xtask targets neighbours` wrote this report. [The method](../../README.md#neighbours) explains the \
-         loads and the targets.\n\n\
-         {}\
-         | Earlier Kontiki | {} |\n\
-         | Runs | {} s on loopback, one at a time; {} s at 4 Mbit/s, up to {jobs} at a time |\n\n",
-        describe_setup(&servers.kontiki)?,
-        servers.previous.as_ref().map(version).transpose()?.as_deref().unwrap_or("None"),
-        Setting::Loopback.duration().as_secs(),
-        Setting::Slow.duration().as_secs(),
-    ))
+    Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-/// The way in which the clients reach the server. The comment on each variant is its description in `--help`.
+/// The way in which the clients reach the server. The comment on each variant is its title in the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Setting {
     /// One connection on loopback
@@ -78,9 +78,12 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Returns every load in each of `settings`, in the order of the report.
-    pub(super) fn all(settings: &[Setting]) -> Vec<Row> {
-        settings.iter().flat_map(|&setting| LOADS.map(|load| Row { setting, load })).collect()
+    /// Returns every load in each setting, in the order of the report.
+    pub(super) fn all() -> Vec<Row> {
+        Setting::value_variants()
+            .iter()
+            .flat_map(|&setting| LOADS.map(|load| Row { setting, load }))
+            .collect()
     }
 
     pub(super) fn cpu_demand(self) -> CpuDemand {

@@ -12,7 +12,7 @@ use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
 use super::row::{Row, Setting};
-use crate::go_program::GoProgram;
+use crate::targets::go_program::GoProgram;
 
 pub(super) const CLIENTS: GoProgram =
     GoProgram { name: "neighbours", package: "./neighbours", module_file: "go.mod" };

@@ -23,13 +23,13 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
 
-use crate::go_program::GoProgram;
-use crate::report::{Report, describe_setup};
-use crate::selection::Selection;
+use super::go_program::GoProgram;
+use crate::options::Common;
+use crate::report::Report;
 use row::{Client, Column, Contender, LIGHT_INTERVAL, Row};
 use single_try::Outcome;
 use streams::StreamTable;
@@ -39,24 +39,20 @@ use watches::{WatchFailure, WatchTable};
 /// The time between the starts of the first tries, so that their clusters do not all start at once.
 const STAGGER: Duration = Duration::from_secs(3);
 
-/// The command-line options of the measurement.
+/// The command-line options of the part.
 #[derive(Debug, clap::Args)]
 #[group(id = "outages")]
 pub(crate) struct Options {
-    /// For outages: the number of tries for each row and server
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
-    tries: u32,
-
-    /// For outages: the time between two writes, and between two reads, which is the resolution of the gaps
+    /// The time between two writes, and between two reads, which is the resolution of the gaps
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     interval_ms: u64,
 
-    /// For outages: the time for which a fault is observed, unless the row's name has a duration. The default is twice the
+    /// The time for which a fault is observed, unless the row's name has a duration. The default is twice the
     /// longest gap that the targets allow
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     fault_seconds: u64,
 
-    /// For outages: the size of the values. The default is typical of a Kubernetes object, and needs several packets
+    /// The size of the values. The default is typical of a Kubernetes object, and needs several packets
     #[arg(long, value_name = "N", default_value_t = 3000)]
     value_bytes: u32,
 
@@ -66,31 +62,28 @@ pub(crate) struct Options {
 }
 
 /// Runs one try if this process is the child that [`run`] has started for it, and returns `None` otherwise.
-pub(crate) fn run_as_child(subject: &Binary, options: &Options, selection: &Selection) -> Option<Result<()>> {
+pub(crate) fn run_as_child(common: &Common, options: &Options) -> Option<Result<()>> {
     let measure = |contender| {
-        let binary = if contender == Contender::Etcd { Binary::etcd()? } else { subject.clone() };
+        let binary = if contender == Contender::Etcd { common.etcd()? } else { common.subject()? };
         let load = single_try::Load {
             interval: Duration::from_millis(options.interval_ms),
             duration: Duration::from_secs(options.fault_seconds),
             value_bytes: options.value_bytes,
         };
-        single_try::run(&binary, selection.filter(Row::all())?[0], load)?.print();
+        single_try::run(&binary, common.selection.filter(Row::all())?[0], load)?.print();
         Ok(())
     };
     options.single_try.map(measure)
 }
 
-/// Measures the selected rows, with the two servers alternating, and writes the report to `path`.
-pub(crate) fn run(
-    subject: &Binary,
-    options: &Options,
-    selection: &Selection,
-    path: &Path,
-    report: &mut Report,
-) -> Result<()> {
-    let rows = selection.filter(Row::all())?;
-    let jobs = selection.jobs.unwrap_or(1);
-    let mut text = introduction(subject, options, jobs)?;
+/// Measures the selected rows, with the two servers alternating. Each round has one try for each row and server.
+pub(crate) fn run(common: &Common, options: &Options, report: &mut Report) -> Result<()> {
+    let rows = common.selection.filter(Row::all())?;
+    let (tries, jobs) = (common.rounds(5), common.jobs.unwrap_or(1));
+    let servers = &[common.subject()?, common.etcd()?];
+    report.describe_servers(servers);
+    report.describe("Tries", format!("{tries} for each row and server, {jobs} at a time"));
+    report.describe("Load", describe_load(options));
     program::REQUESTS.build()?;
     program::STREAMS.build()?;
     program::WATCHES.into_iter().try_for_each(GoProgram::build)?;
@@ -99,7 +92,7 @@ pub(crate) fn run(
     println!("  The log of each try is in {}.", logs.display());
 
     let mut queue = Vec::new();
-    for number in 1..=options.tries {
+    for number in 1..=tries {
         for &row in &rows {
             queue.extend([Contender::Etcd, Contender::Kontiki].map(|contender| (row, contender, number)));
         }
@@ -123,7 +116,7 @@ pub(crate) fn run(
                 while let Some(&(row, contender, number)) = queue.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let name = format!("{row}-{contender:?}-{number}").to_lowercase();
                     let outcome =
-                        run_child(subject, options, row, contender, &logs.join(format!("{name}.log")));
+                        run_child(servers, options, row, contender, &logs.join(format!("{name}.log")));
                     sender.send((name, row, contender, outcome)).expect("the receiver outlives the jobs");
                 }
             });
@@ -149,30 +142,33 @@ pub(crate) fn run(
                     streams.tries.push((row, contender, outcome.streams));
                 }
                 Err(error) => {
-                    text += &format!("The try `{name}` has failed, and is not included.\n\n");
-                    report.fail(&error);
+                    report.fail(&error.context(format!("the try `{name}` has failed, and is not included")))
                 }
             }
         }
     });
 
-    text += &table::to_markdown(&tables, &watches, &streams);
-    println!("\n{text}");
+    report.append(&format!("\n{}", table::to_markdown(&tables, &watches, &streams)));
     table::all_misses(&tables, &watches, &streams).for_each(|miss| report.miss(&miss));
-    fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
+    Ok(())
 }
 
 /// Runs one try in a child process, whose standard error goes to the file `log`.
 fn run_child(
-    subject: &Binary,
+    [subject, etcd]: &[Binary; 2],
     options: &Options,
     row: Row,
     contender: Contender,
     log: &Path,
 ) -> Result<Outcome> {
     let output = Command::new(std::env::current_exe()?)
+        .arg("outages")
+        .arg("--subject")
+        .arg(&subject.path)
+        .arg("--reference")
+        .arg(&etcd.path)
         .arg(format!("--single-try={contender:?}").to_lowercase())
-        .args([format!("--rows={row}"), format!("--interval-ms={}", options.interval_ms)])
+        .args([format!("--only={row}"), format!("--interval-ms={}", options.interval_ms)])
         .arg(format!("--fault-seconds={}", options.fault_seconds))
         .arg(format!("--value-bytes={}", options.value_bytes))
         .arg("--")
@@ -181,25 +177,15 @@ fn run_child(
         // Ctrl-C must not reach the child, which would then leave a frozen file system behind.
         .process_group(0)
         .output()?;
-    ensure!(output.status.success(), "a try has failed; the reason is at the end of {}", log.display());
+    ensure!(output.status.success(), "the reason is at the end of {}", log.display());
     Outcome::parse(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// Returns the title of the report, and the description of the setup.
-fn introduction(subject: &Binary, options: &Options, jobs: u32) -> Result<String> {
-    Ok(format!(
-        "# Outages\n\n\
-         `cargo xtask targets outages` wrote this report. [The method](../../README.md#outages) explains the columns.\n\n\
-         {}\
-         | Tries | {} for each row and server, {} at a time |\n\
-         | Load | A write of {} bytes and a read every {} ms with all endpoints, and every {} ms from each other \
-         client, during {} s of each fault that has no duration in its name |\n\n",
-        describe_setup(subject)?,
-        options.tries,
-        jobs,
-        options.value_bytes,
-        options.interval_ms,
+/// Describes the requests of the clients, for the setup of the report.
+fn describe_load(&Options { value_bytes, interval_ms, fault_seconds, .. }: &Options) -> String {
+    format!(
+        "A write of {value_bytes} bytes and a read every {interval_ms} ms with all endpoints, and every {} ms from each other \
+         client, during {fault_seconds} s of each fault that has no duration in its name",
         LIGHT_INTERVAL.as_millis(),
-        options.fault_seconds,
-    ))
+    )
 }

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, Result};
 
-use crate::go_program::GoProgram;
+use crate::targets::go_program::GoProgram;
 
 /// The program with the five clients that send requests.
 pub(super) const REQUESTS: GoProgram =

@@ -207,12 +207,12 @@ pub(super) fn parse_numbers<const N: usize>(line: &str) -> Result<[u64; N]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::selection::Selection;
+    use crate::options::Selection;
 
     #[test]
     fn full_name_of_a_row_selects_only_that_row() {
         for row in Row::all() {
-            let selection = Selection { rows: vec![row.to_string()], jobs: None };
+            let selection = Selection::containing(&[&row.to_string()]);
             assert_eq!(selection.filter(Row::all()).unwrap(), [row]);
         }
     }

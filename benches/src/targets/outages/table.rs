@@ -217,7 +217,7 @@ fn median(sorted: &[u64]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::selection::Selection;
+    use crate::options::Selection;
 
     /// Returns the number of misses for these gaps in writes, in milliseconds.
     fn count_misses(row: &str, ours: &[u64], theirs: &[u64]) -> usize {
@@ -226,7 +226,7 @@ mod tests {
 
     /// Returns the number of misses for Kontiki's and etcd's values in one column. Times are in milliseconds.
     fn count_misses_of(client: Client, column: Column, row: &str, values: [&[u64]; 2]) -> usize {
-        let rows = Selection { rows: vec![row.to_owned()], jobs: None }.filter(Row::all()).unwrap();
+        let rows = Selection::containing(&[row]).filter(Row::all()).unwrap();
         let unit = if column.is_gap() || column == Column::Recovery { 1000 } else { 1 };
         let figures =
             |value| Figures(Column::ALL.map(|other| if other == column { value * unit } else { 0 }));

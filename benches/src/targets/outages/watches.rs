@@ -104,10 +104,10 @@ impl WatchTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::selection::Selection;
+    use crate::options::Selection;
 
     fn count_misses(failure: WatchFailure, row: &str, ours: &[WatchCounts], theirs: &[WatchCounts]) -> usize {
-        let rows = Selection { rows: vec![row.to_owned()], jobs: None }.filter(Row::all()).unwrap();
+        let rows = Selection::containing(&[row]).filter(Row::all()).unwrap();
         let ours = ours.iter().map(|&counts| (rows[0], Contender::Kontiki, counts));
         let theirs = theirs.iter().map(|&counts| (rows[0], Contender::Etcd, counts));
         let tries = ours.chain(theirs).collect();

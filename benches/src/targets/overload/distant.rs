@@ -10,6 +10,7 @@ use kontiki_tests::harness::relay;
 use kontiki_tests::harness::server::{Binary, Server};
 
 use super::{CLIENTS, LOAD_TIMEOUT};
+use crate::options::Common;
 use crate::report::Report;
 
 const ROUND_TRIP: Duration = Duration::from_millis(50);
@@ -17,10 +18,11 @@ const ROUND_TRIP: Duration = Duration::from_millis(50);
 const RUNS_MAX: u32 = 3;
 
 /// Times the row called `name` on both servers, and checks its target.
-pub(super) fn run(subject: &Binary, order: &str, puts: u32, name: &str, report: &mut Report) -> Result<()> {
+pub(super) fn run(common: &Common, order: &str, puts: u32, name: &str, report: &mut Report) -> Result<()> {
+    report.describe_servers([&common.etcd()?]);
     for run in 1..=RUNS_MAX {
-        let etcd = median_time(&Binary::etcd()?, order, puts)?;
-        let kontiki = median_time(subject, order, puts)?;
+        let etcd = median_time(&common.etcd()?, order, puts)?;
+        let kontiki = median_time(&common.subject()?, order, puts)?;
         // For a single put, the allowance for noise is less than one round trip.
         let target = etcd + (etcd / 10).max(ROUND_TRIP / 2);
         if kontiki <= target || run == RUNS_MAX {

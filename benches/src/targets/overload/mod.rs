@@ -11,11 +11,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kontiki_tests::harness::network;
-use kontiki_tests::harness::server::Binary;
 
-use crate::go_program::GoProgram;
+use super::go_program::GoProgram;
+use crate::options::Common;
 use crate::report::Report;
-use crate::selection::Selection;
 use limited::{Load, Memory};
 
 const CLIENTS: GoProgram = GoProgram { name: "overload", package: "./overload", module_file: "go.mod" };
@@ -68,9 +67,11 @@ impl fmt::Display for Row {
 }
 
 /// Runs the selected rows one after the other. The calling thread stays in new namespaces.
-pub(crate) fn run(subject: &Binary, selection: &Selection, report: &mut Report) -> Result<()> {
+pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
+    let subject = &common.subject()?;
+    report.describe_servers([subject]);
     ensure!(subject.is_kontiki()?, "these loads are only sent to Kontiki, not to {}", subject.path.display());
-    let rows = selection.filter(ROWS.to_vec())?;
+    let rows = common.selection.filter(ROWS.to_vec())?;
     CLIENTS.build()?;
     PROXY_CLIENT.build()?;
     network::enter()?;
@@ -78,7 +79,7 @@ pub(crate) fn run(subject: &Binary, selection: &Selection, report: &mut Report) 
         let name = row.to_string();
         let outcome = match row {
             Row::Limited(memory, load) => limited::run(subject, memory, load, &name, report),
-            Row::Distant { order, puts } => distant::run(subject, order, puts, &name, report),
+            Row::Distant { order, puts } => distant::run(common, order, puts, &name, report),
         };
         if let Err(error) = outcome {
             report.fail(&error.context(name));

@@ -3,24 +3,24 @@
 //! The members hold 1 GiB, and receive a tenth of their highest rate of updates. etcd is compacted only between the
 //! rounds, because a compaction would make the command repeat its build.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use kontiki_benches::streams::{Pace, Updates};
 use kontiki_tests::harness::background::run_during;
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::remote_clients::with_realtime_priority;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Binary;
 
-use super::{UPDATES, write_report};
-use crate::filled_etcd::{self, FLAGS, STEP_TIMEOUT, Store};
-use crate::preparation::Preparation;
-use crate::report::{Report, describe_setup, median};
+use crate::compare::UPDATE_PLAN;
+use crate::options::Common;
+use crate::report::Report;
+use crate::streams::{Pace, UpdatePlan, Updates};
+use crate::targets::filled_etcd::{self, FLAGS, STEP_TIMEOUT, Store};
+use crate::targets::median;
+use crate::targets::preparation::Preparation;
 
 /// The phases of each round.
 const PHASES: [&str; 3] = ["Without the command", "During the first build", "While it follows"];
@@ -40,22 +40,19 @@ struct Phase {
     elections: u64,
 }
 
-/// Measures `rounds` rounds with `size_percent` of the keys and durations, and writes the report to `path`.
-pub(crate) fn run(
-    subject: &Binary,
-    rounds: u32,
-    size_percent: u64,
-    path: &Path,
-    report: &mut Report,
-) -> Result<()> {
-    let setup = describe_setup(subject)?;
-    let [subject, etcd] = [subject.clone(), Binary::etcd()?].map(|binary| binary.with_flags(&FLAGS));
+/// Takes the measurements.
+pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
+    let (subject, etcd) = (common.subject()?, common.etcd()?);
+    report.describe_servers([&subject, &etcd]);
+    let [subject, etcd] = [subject, etcd].map(|binary| binary.with_flags(&FLAGS));
+    let size_percent = common.size_percent();
     let scaled = |duration: Duration| duration.mul_f64(size_percent as f64 / 100.0);
     let scratch = Scratch::new("rehearsal")?;
     let mut cluster = filled_etcd::start(&subject, &etcd, Store::Medium, size_percent, scratch.path())?;
     let leader = cluster.wait_leader()?;
     let address = cluster.clients()[leader];
-    let mut updates = Updates::open(&address.into(), &UPDATES)?;
+    let mut updates =
+        Updates::open(&address.into(), &UpdatePlan { compaction_interval: None, ..UPDATE_PLAN })?;
     rustix::fs::sync();
     let rate = updates.run(Pace::Saturate, scaled(SATURATION_DURATION))?.rate() / 10.0;
     let wait = || {
@@ -64,7 +61,7 @@ pub(crate) fn run(
     };
 
     let mut phases = PHASES.map(|_| Vec::new());
-    for _ in 0..rounds {
+    for _ in 0..common.rounds(3) {
         let mut client = Client::open(address)?;
         client.conn().set_read_timeout(STEP_TIMEOUT)?;
         let revision = expect_ok(client.status())?.header.unwrap_or_default().revision;
@@ -77,13 +74,11 @@ pub(crate) fn run(
         preparation.remove()?;
     }
 
-    let mut text = format!(
-        "# The effect of a rehearsal on etcd\n\n\
-         `cargo xtask targets rehearsal-impact` wrote this report. It lists the figures of each round.\n\n\
-         {setup}| Load | {rate:.0} updates per second on three members with {} keys |\n\n\
-         | Phase | Duration | p99 | Elections |\n|---|---:|---:|---:|\n",
-        Store::Medium.shape(size_percent).0
-    );
+    let (keys, _) = Store::Medium.shape(size_percent);
+    report.describe("Load", format!("{rate:.0} updates per second on three members with {keys} keys"));
+    let mut text = "\n## The effect of a rehearsal on etcd\n\nThe table lists the figures of each round.\n\n\
+         | Phase | Duration | p99 | Elections |\n|---|---:|---:|---:|\n"
+        .to_owned();
     for (name, rounds) in PHASES.iter().zip(&phases) {
         let list = |cell: fn(&Phase) -> String| rounds.iter().map(cell).collect::<Vec<_>>().join(", ");
         text += &format!(
@@ -93,7 +88,7 @@ pub(crate) fn run(
             list(|phase| phase.elections.to_string())
         );
     }
-    write_report(path, &text)?;
+    report.append(&text);
 
     let p99 = |rounds: &[Phase]| median(rounds.iter().map(|phase| phase.p99));
     for (name, rounds) in PHASES.iter().zip(&phases).skip(1) {

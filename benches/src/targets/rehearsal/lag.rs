@@ -2,25 +2,24 @@
 //!
 //! A single member is the harder case, because three that share a host reach a lower rate.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use kontiki_benches::streams::{Pace, UpdatePlan, Updates};
 use kontiki_tests::harness::background::run_during;
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
-use super::{UPDATES, write_report};
-use crate::filled_etcd::{FLAGS, STEP_TIMEOUT};
-use crate::preparation::Preparation;
-use crate::report::{Report, describe_setup};
+use crate::compare::UPDATE_PLAN;
+use crate::options::Common;
+use crate::report::Report;
+use crate::streams::{Pace, UpdatePlan, Updates};
+use crate::targets::filled_etcd::{FLAGS, STEP_TIMEOUT};
+use crate::targets::preparation::Preparation;
 
 /// The time between two samples. A line of progress is noticed up to this much later, which counts towards its lag.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,11 +30,11 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 /// The factor by which the memory and the files in the last quarter of the run may exceed those in the second.
 const GROWTH_MAX: f64 = 1.2;
 
-/// The command-line options of the measurement.
+/// The command-line options of the part.
 #[derive(Debug, clap::Args)]
 #[group(id = "rehearsal-lag")]
 pub(crate) struct Options {
-    /// For rehearsal-lag: the time between compactions. etcd's quota of 8 GiB must hold the updates of twice that time
+    /// The time between compactions. etcd's quota of 8 GiB must hold the updates of twice that time
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     compaction_seconds: u64,
 }
@@ -50,22 +49,18 @@ struct Period {
     etcd_mib: u64,
 }
 
-/// Sends updates for `duration`, and writes the report to `path`.
-pub(crate) fn run(
-    subject: &Binary,
-    options: &Options,
-    duration: Duration,
-    path: &Path,
-    report: &mut Report,
-) -> Result<()> {
-    let setup = describe_setup(subject)?;
-    let [subject, etcd] = [subject.clone(), Binary::etcd()?].map(|binary| binary.with_flags(&FLAGS));
+/// Takes the measurement.
+pub(crate) fn run(common: &Common, options: &Options, report: &mut Report) -> Result<()> {
+    let (subject, etcd) = (common.subject()?, common.etcd()?);
+    report.describe_servers([&subject, &etcd]);
+    let [subject, etcd] = [subject, etcd].map(|binary| binary.with_flags(&FLAGS));
+    let duration = Duration::from_secs(common.minutes() * 60);
     let scratch = Scratch::new("rehearsal")?;
     let mut cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), 1)?;
     let address = cluster.clients()[0];
     let interval = Duration::from_secs(options.compaction_seconds);
     let mut updates =
-        Updates::open(&address.into(), &UpdatePlan { compaction_interval: Some(interval), ..UPDATES })?;
+        Updates::open(&address.into(), &UpdatePlan { compaction_interval: Some(interval), ..UPDATE_PLAN })?;
     let mut preparation = Preparation::start(&subject, &cluster.members()[0])?;
     preparation.wait_until_built()?;
 
@@ -83,28 +78,26 @@ pub(crate) fn run(
     let left = last_index.saturating_sub(*preparation.progress()?.last().expect("the store has been built"));
 
     let builds = preparation.builds();
-    let mut text = format!(
-        "# A rehearsal at etcd's highest rate\n\n\
-         `cargo xtask targets rehearsal-lag` wrote this report. It lists the highest figures of each period.\n\n\
-         {setup}| Load | {:.0} updates per second on one member, with a compaction every {interval:?} |\n\
-         | Builds | {} |\n\n\
-         | Until | Lag, entries | Memory, MiB | Files, MiB | etcd's database, MiB |\n|---:|---:|---:|---:|---:|\n",
-        summary.rate(),
-        builds.len()
+    let rate = summary.rate();
+    report.describe(
+        "Load",
+        format!("{rate:.0} updates per second on one member, with a compaction every {interval:?}"),
     );
+    let mut text = "\n## A rehearsal at etcd's highest rate\n\nThe table lists the highest figures of each period.\n\n\
+         | Until | Lag, entries | Memory, MiB | Files, MiB | etcd's database, MiB |\n|---:|---:|---:|---:|---:|\n".to_owned();
     for (number, Period { lag, memory_mib, files_mib, etcd_mib }) in (1..).zip(&periods) {
         let (end, lag) =
             (duration * number / PERIODS as u32, lag.map(|lag| lag.to_string()).unwrap_or_default());
         text += &format!("| {end:.0?} | {lag} | {memory_mib} | {files_mib} | {etcd_mib} |\n");
     }
-    write_report(path, &text)?;
+    report.append(&text);
 
     builds.iter().for_each(|line| println!("  {line}"));
     report.at_most("builds of the store", builds.len(), 1);
     report.at_most("entries that were not applied after the load", left, 0);
     let lag =
         periods.iter().filter_map(|period| period.lag).max().context("the command printed no progress")?;
-    report.at_most("highest lag", Duration::from_secs_f64(lag as f64 / summary.rate()), LAG_MAX);
+    report.at_most("highest lag", Duration::from_secs_f64(lag as f64 / rate), LAG_MAX);
     let mut check_growth = |name: &str, figure: fn(&Period) -> u64| {
         let quarters = periods.chunks(PERIODS / 4);
         let highest: Vec<_> = quarters.filter_map(|quarter| quarter.iter().map(figure).max()).collect();

@@ -13,9 +13,9 @@ use kontiki_tests::harness::wait::wait_until;
 use kontiki_tests::harness::watcher::Watcher;
 use rustix::process::Signal;
 
-use crate::filled_etcd::{STEP_TIMEOUT, fill_wal, launch_all, member_dir};
-use crate::preparation::Preparation;
-use crate::write_gap::{Writer, longest_gap};
+use crate::targets::filled_etcd::{STEP_TIMEOUT, fill_wal, launch_all, member_dir};
+use crate::targets::preparation::Preparation;
+use crate::targets::write_gap::{Writer, longest_gap};
 
 /// The log message of a switched member that has no quorum of switched members yet.
 const KONTIKI_WAITING: &str = "waiting for more members to be switched";

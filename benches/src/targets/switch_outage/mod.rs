@@ -8,17 +8,16 @@
 mod members;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Binary;
 
-use crate::filled_etcd::{self, FLAGS, Store};
-use crate::report::{Report, describe_setup, median, version};
+use super::filled_etcd::{self, FLAGS, Store};
+use super::median;
+use crate::options::Common;
+use crate::report::Report;
 use members::{Members, Outcome};
 
 /// The target for the pause during the switch of the smallest store.
@@ -30,15 +29,15 @@ const PREPARED_GROWTH_MAX: Duration = Duration::from_secs(1);
 /// The time after the leader within which the second member must serve an unprepared store of 1 GiB.
 const SECOND_MEMBER_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The command-line options of the measurement.
+/// The command-line options of the part.
 #[derive(Debug, clap::Args)]
 #[group(id = "switch-outage")]
 pub(crate) struct Options {
-    /// For switch-outage: the stores. The disk needs space for 9 times the largest, and for 15 times with the rollback
+    /// The stores. The disk needs space for 9 times the largest, and for 15 times with the rollback
     #[arg(long, value_name = "STORE", value_delimiter = ',', default_value = "11MiB,1GiB")]
     stores: Vec<Store>,
 
-    /// For switch-outage: the changes of server to measure. --baseline adds a switch to that program
+    /// The changes of server to measure. --baseline adds a switch to that program
     #[arg(
         long,
         value_name = "CHANGE",
@@ -47,7 +46,7 @@ pub(crate) struct Options {
     )]
     changes: Vec<Change>,
 
-    /// For switch-outage: the duration of the trial, which has 100 writes per second
+    /// The duration of the trial, which has 100 writes per second
     #[arg(long, value_name = "N", default_value_t = 3)]
     trial_seconds: u64,
 }
@@ -68,33 +67,25 @@ enum Change {
 /// The outcomes of all rounds.
 type Outcomes = BTreeMap<(Store, Change), Vec<Outcome>>;
 
-/// Measures the selected changes with `size_percent` of the keys of each store, and writes the report to `path`.
-pub(crate) fn run(
-    subject: &Binary,
-    baseline: Option<Binary>,
-    options: &Options,
-    rounds: u32,
-    size_percent: u64,
-    path: &Path,
-    report: &mut Report,
-) -> Result<()> {
-    let mut text = format!(
-        "# The switch from etcd, and the rollback\n\n\
-         `cargo xtask targets switch-outage` wrote this report. It lists the seconds of each round: the longest pause in \
-         writes,\nand the time until each member serves. All three members share the host, and each has an open watch.\n\n\
-         {}| Baseline | {} |\n| Trial | {} s at 100 writes per second |\n\n\
-         | Store | Change | Pause | Leader | Second member | Trial member | Prepared members | Raft snapshot |\n\
-         |---|---|---:|---:|---:|---:|---:|---|\n",
-        describe_setup(subject)?,
-        baseline.as_ref().map_or(Ok("none".to_owned()), version)?,
-        options.trial_seconds
-    );
-    let [subject, etcd] = [subject.clone(), Binary::etcd()?].map(|binary| binary.with_flags(&FLAGS));
+/// The beginning of the part's table in the report.
+const HEADER: &str = "\n## The switch from etcd, and the rollback\n\n\
+    The table lists the seconds of each round: the longest pause in writes, and the time until each member serves.\n\
+    All three members share the host, and each has an open watch.\n\n\
+    | Store | Change | Pause | Leader | Second member | Trial member | Prepared members | Raft snapshot |\n\
+    |---|---|---:|---:|---:|---:|---:|---|\n";
+
+/// Measures the selected changes with each of the selected stores.
+pub(crate) fn run(common: &Common, options: &Options, report: &mut Report) -> Result<()> {
+    let (subject, etcd, baseline) = (common.subject()?, common.etcd()?, common.baseline()?);
+    report.describe_servers([&subject, &etcd].into_iter().chain(&baseline));
+    report.describe("Trial", format!("{} s at 100 writes per second", options.trial_seconds));
+    let (rounds, size_percent) = (common.rounds(3), common.size_percent());
+    let [subject, etcd] = [subject, etcd].map(|binary| binary.with_flags(&FLAGS));
     let baseline = baseline.map(|binary| binary.with_flags(&FLAGS));
     let mut switches: Vec<_> = baseline.iter().map(|binary| (Change::Baseline, binary)).collect();
     switches.extend(options.changes.iter().filter(|&&c| c != Change::Rollback).map(|&c| (c, &subject)));
     let mut outcomes = Outcomes::new();
-    for &store in &options.stores {
+    for (index, &store) in options.stores.iter().enumerate() {
         let scratch = Scratch::new("switch-outage")?;
         let cluster = filled_etcd::start(&subject, &etcd, store, size_percent, scratch.path())?;
         let status = cluster.status(cluster.wait_leader()?).context("etcd reports no status")?;
@@ -108,7 +99,7 @@ pub(crate) fn run(
             outcomes.entry((store, change)).or_default().push(outcome);
         };
         let mut running = None;
-        for &(change, binary) in switches.iter().cycle().take(switches.len() * rounds as usize) {
+        for &(change, binary) in switches.iter().cycle().take(switches.len() * rounds) {
             if running.replace(binary).is_some() {
                 members.reset()?;
             }
@@ -117,13 +108,13 @@ pub(crate) fn run(
         if options.changes.contains(&Change::Rollback) {
             record(Change::Rollback, members.roll_back(running.context("a rollback needs a switch")?)?);
         }
-        for ((_, change), rounds) in outcomes.iter().filter(|((of, _), _)| *of == store) {
-            text += &table_row(&name, *change, rounds);
+        if index == 0 {
+            report.append(HEADER);
         }
-        // The report is written after each store, so that a failure with a later one loses nothing.
-        fs::write(path, &text).with_context(|| format!("cannot write the report {}", path.display()))?;
+        for ((_, change), rounds) in outcomes.iter().filter(|((of, _), _)| *of == store) {
+            report.append(&table_row(&name, *change, rounds));
+        }
     }
-    println!("\n{text}");
     check(&outcomes, report);
     Ok(())
 }

@@ -6,15 +6,14 @@
 mod source;
 mod stores;
 
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::server::Binary;
 
-use crate::report::{Report, describe_setup, list_seconds, median, version};
-use crate::selection::Selection;
+use super::{list_seconds, median};
+use crate::options::Common;
+use crate::report::Report;
 use source::{Sample, Source};
 use stores::{STORES, Store};
 
@@ -23,46 +22,41 @@ const COPY_RATIO_MAX: f64 = 1.5;
 /// The amount by which the peak memory may exceed the baseline's.
 const EXTRA_MEMORY_MIB_MAX: u64 = 64;
 
-/// Measures the selected stores, with `size_percent` of their keys, and writes the report to `path`.
-pub(crate) fn run(
-    subject: &Binary,
-    baseline: &Binary,
-    selection: &Selection,
-    rounds: u32,
-    size_percent: u64,
-    path: &Path,
-    report: &mut Report,
-) -> Result<()> {
-    let mut text = format!(
-        "# Operations on a whole store\n\n\
-         `cargo xtask targets whole-stores` wrote this report. It lists the time of each round. Ratios and limits use \
-         the medians.\nMemory and sizes are the largest of all rounds, with the baseline's in parentheses.\n\n\
-         {}| Baseline | {} |\n",
-        describe_setup(subject)?,
-        version(baseline)?
-    );
-    for mut store in selection.filter(STORES.to_vec())? {
-        store.keys = store.keys * size_percent / 100;
+/// Measures the selected stores.
+pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
+    let baseline = common.baseline()?.context("whole-stores needs --baseline")?;
+    let (subject, etcd) = (common.subject()?, common.etcd()?);
+    report.describe_servers([&subject, &baseline, &etcd]);
+    for mut store in common.selection.filter(STORES.to_vec())? {
+        store.keys = store.keys * common.size_percent() / 100;
         println!("  {store}");
-        text += &measure([baseline, subject], &store, rounds, report)?;
+        let text = measure([&baseline, &subject], &etcd, &store, common.rounds(3), report)?;
+        report.append(&text);
     }
-    println!("\n{text}");
-    fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
+    Ok(())
 }
 
 /// Measures one store with the baseline and the server under test, and returns its section of the report.
-fn measure(binaries: [&Binary; 2], store: &Store, rounds: u32, report: &mut Report) -> Result<String> {
-    let source = Source::prepare(binaries[0], store)?;
+fn measure(
+    binaries: [&Binary; 2],
+    etcd: &Binary,
+    store: &Store,
+    rounds: usize,
+    report: &mut Report,
+) -> Result<String> {
+    let source = Source::prepare(binaries[0], etcd, store)?;
     let mut copies = Vec::new();
     let mut samples = [Vec::new(), Vec::new()];
-    for round in 0..rounds as usize {
+    for round in 0..rounds {
         copies.push(source.copy()?);
         for side in [round % 2, (round + 1) % 2] {
             samples[side].push(source.measure(binaries[side])?);
         }
     }
     let mut text = format!(
-        "\n## With {store}\n\nCopying and syncing the snapshot file took {}.\n\n\
+        "\n## With {store}\n\nCopying and syncing the snapshot file took {}. The table lists the time of each round.\n\
+         Ratios and limits use the medians. Memory and sizes are the largest of all rounds, with the baseline's in \
+         parentheses.\n\n\
          | Operation | Baseline | Kontiki | Ratio | Target | Limit | Peak memory, MiB | Store, MiB | Hash |\n\
          |---|---:|---:|---:|---:|---:|---:|---:|---|\n",
         list_seconds(&copies)

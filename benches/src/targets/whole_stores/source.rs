@@ -45,10 +45,9 @@ pub(super) struct Source {
 
 impl Source {
     /// Fills a server of `binary` with `store`, and creates the files.
-    pub(super) fn prepare(binary: &Binary, store: &Store) -> Result<Source> {
+    pub(super) fn prepare(binary: &Binary, etcd: &Binary, store: &Store) -> Result<Source> {
         let mut site = Site::new("whole-stores")?;
         let [snapshot, etcd_dir] = ["snapshot.db", "etcd"].map(|name| site.scratch().path().join(name));
-        let etcd = Binary::etcd()?;
         let tool = |name| Binary { path: etcd.path.with_file_name(name), ..etcd.clone() };
 
         let server = start(binary, &site, write)?;
@@ -59,7 +58,7 @@ impl Source {
         discard(server, &site)?;
 
         restore(&tool("etcdutl"), &["snapshot", "restore", "--skip-hash-check"], &snapshot, &site)?;
-        start(&etcd, &site, write)?.terminate()?.context("etcd did not stop")?;
+        start(etcd, &site, write)?.terminate()?.context("etcd did not stop")?;
         fs::rename(site.data_dir(), &etcd_dir)?;
         let revision = hashed.header.unwrap_or_default().revision;
         Ok(Source { site, snapshot, etcd_dir, revision, hash: hashed.hash })

@@ -1,5 +1,5 @@
 // Command neighbours runs one greedy but valid load beside eleven modest calls and a lease, all with etcd's Go client.
-// `cargo xtask targets neighbours` starts it, and benches/README.md describes the method.
+// `cargo xtask bench neighbours` starts it, and benches/src/targets/neighbours/mod.rs describes the method.
 //
 // The first line of the output has the bits per second to and from the endpoint, and whether the lease was lost. Each
 // further line has the name of a call, its longest wait in microseconds, and its first error, which may be empty. The

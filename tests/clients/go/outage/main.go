@@ -1,5 +1,5 @@
-// Command outage measures what five kinds of client see of a fault on one member. The measurement "outages" in
-// benches/targets runs it, and injects the fault. benches/README.md describes the clients.
+// Command outage measures what five kinds of client see of a fault on one member. `cargo xtask bench outages` runs
+// it, and injects the fault. benches/src/targets/outages/row.rs describes the clients.
 //
 // After a warm-up, the program prints "ready", and the next line on its standard input marks the start of the fault.
 // When the fault has been observed, the program prints one line with:

@@ -1,5 +1,5 @@
 // Command overload exercises Kontiki's limit on the memory for clients, and times large puts.
-// `cargo xtask targets overload` starts it, and benches/README.md describes the method.
+// `cargo xtask bench overload` starts it, and benches/src/targets/overload/mod.rs describes the method.
 //
 // It prints one line about what the client has seen, and fails if the load has not reached the server. The server must
 // be on loopback. The load comes from 127.0.0.2, so that the server can tell it from other clients.

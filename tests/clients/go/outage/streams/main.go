@@ -1,6 +1,6 @@
 // Command streams is a client that never reopens a stream, like most libraries for Python, Rust and C++. It holds one
-// Watch and one LeaseKeepAlive stream on the member that will have a fault, and neither requires a leader. The
-// measurement "outages" in benches/targets runs it, and benches/README.md defines its losses.
+// Watch and one LeaseKeepAlive stream on the member that will have a fault, and neither requires a leader.
+// `cargo xtask bench outages` runs it, and benches/src/targets/outages/streams.rs defines its losses.
 //
 // The program prints "ready" when the member has answered on both streams. A line on its standard input says that the
 // fault is over. The program then waits for one more event and one more renewal, and prints a line with 1 or 0 for each

@@ -1,6 +1,6 @@
-// Command watches counts the watches that a fault on one member ends for good or leaves silent. The measurement
-// "outages" in benches/targets builds it twice, with go.mod and with clientv3-3.5.mod, and runs both programs beside
-// the command outage. benches/README.md defines the counts.
+// Command watches counts the watches that a fault on one member ends for good or leaves silent.
+// `cargo xtask bench outages` builds it twice, with go.mod and with clientv3-3.5.mod, and runs both programs beside
+// the command outage. benches/src/targets/outages/watches.rs defines the counts.
 //
 // The program prints "ready" when all watches are open on the member that will have the fault. It answers the first line
 // on its standard input with the numbers of silent watches, and the second with the numbers of those that have ended for

@@ -1,17 +1,18 @@
 //! Describes the machine on which a benchmark ran, for the setup section of its report.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::{fs, thread};
 
 /// Returns the labels and values that describe this host and the disk that holds the directory `data`.
-pub(super) fn describe(data: &Path) -> Vec<(&'static str, String)> {
+pub(crate) fn describe(data: &Path) -> Vec<(&'static str, String)> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     let (device, kind) = mount_of(&read("/proc/mounts"), data);
     vec![
-        ("Host", name()),
+        ("Host", read("/proc/sys/kernel/hostname")),
         ("Kernel", read("/proc/sys/kernel/osrelease")),
         ("CPU", field(&read("/proc/cpuinfo"), "model name")),
+        ("CPUs", thread::available_parallelism().map_or("unknown".into(), |count| count.to_string())),
         ("Memory", field(&read("/proc/meminfo"), "MemTotal")),
         ("File system", format!("{kind} on {device}")),
         ("Disks", disks()),
@@ -22,14 +23,9 @@ pub(super) fn describe(data: &Path) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Returns the host name.
-pub(super) fn name() -> String {
-    fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
-}
-
 /// Returns the first line that `program --version` prints. Kontiki also prints an etcd version for
 /// compatibility, so its own version line is preferred.
-pub(super) fn version(program: &Path) -> String {
+pub(crate) fn version(program: &Path) -> String {
     let output = Command::new(program).arg("--version").output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
     let own = text.lines().find(|line| line.starts_with("Kontiki Version"));
@@ -37,13 +33,13 @@ pub(super) fn version(program: &Path) -> String {
 }
 
 /// Returns today's date in the form 2026-01-31.
-pub(super) fn date() -> String {
+pub(crate) fn date() -> String {
     let output = Command::new("date").arg("+%F").output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }
 
 /// Returns whether this process may give its threads real-time priority.
-pub(super) fn allows_realtime_priority() -> bool {
+pub(crate) fn allows_realtime_priority() -> bool {
     Command::new("chrt").args(["--fifo", "1", "true"]).output().is_ok_and(|output| output.status.success())
 }
 
