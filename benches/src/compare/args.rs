@@ -54,7 +54,7 @@ pub(crate) struct Args {
 enum OtherServer {
     /// etcd 3.7, or the program that --reference names
     Etcd,
-    /// The same with --unsafe-no-fsync
+    /// That etcd with --unsafe-no-fsync
     EtcdNoFsync,
     /// etcd 3.6
     #[value(name = "etcd-3.6")]

@@ -1,6 +1,9 @@
 //! Generates load with etcd's Go client, `clientv3`, which most applications use.
 //!
 //! The Go program is in `tests/clients/go/load`.
+//!
+//! That client needs 50 µs of CPU time or more per request, so on two CPUs it limits the rate itself. Compare the servers'
+//! CPU time per operation instead.
 
 use std::io;
 use std::path::PathBuf;

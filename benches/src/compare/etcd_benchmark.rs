@@ -1,4 +1,6 @@
 //! Generates load with etcd's `benchmark` tool, which produces the figures that the etcd project publishes.
+//!
+//! `tests/borrowed/get-etcd.sh benchmark` installs it.
 
 use std::io;
 use std::process::Command;

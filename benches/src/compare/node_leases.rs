@@ -4,6 +4,9 @@
 //! kube-apiserver updates them by compare-and-swap and follows them with one watch. The part searches for the
 //! highest rate of renewals at which the 99th percentile of the latency stays below 50 ms. Short probes
 //! estimate that rate, and only a run of the full duration produces a result.
+//!
+//! A rate also counts as too high if the watch falls a second behind. Each server runs at its own rate, and a lower rate costs
+//! more CPU time per renewal, so the report also has a run without a latency limit.
 
 use std::error::Error;
 use std::io;

@@ -3,6 +3,10 @@
 //! Every server is offered every rate in every round, and no result is left out. A rate that a server cannot sustain
 //! shows in the report as a lower rate of responses. Each measurement begins when the members are idle again, so none
 //! inherits the work of another.
+//!
+//! Under the second condition, each rate begins with a compaction of what the previous one wrote. Kubernetes compacts only
+//! every five minutes, so these figures show the seconds after a compaction, and not the average of a day. The gets stop, and
+//! have no latencies, once they are half a second behind.
 
 use std::error::Error;
 use std::thread;

@@ -1,4 +1,14 @@
 //! The scenarios of the `throughput` part, and the options and measurement helpers that all parts share.
+//!
+//! The names of the scenarios mean the following:
+//!
+//! - `put 10x100` is a closed loop: 10 connections, each of which always has 100 requests in flight.
+//! - `put at 2000/s` is an open loop. A server that cannot sustain the rate gets no result for that round.
+//! - `get` is a linearizable read of one key. Keys are chosen uniformly at random unless the name says `one key`.
+//! - `list page` reads a list page by page, at the revision of the first page.
+//! - `Kubernetes mix` has 47% reads, 45% guarded updates, 6% creations and deletions, and 2% list pages, but no watches.
+//! - In `watch events`, the cost of an event includes its share of the put, and the latency lasts from a put to its last event.
+//! - `clientv3`, `h2load` and `etcd benchmark tool` use those external load generators, if they are installed.
 
 use std::error::Error;
 use std::fs;

@@ -5,6 +5,10 @@
 //!
 //! A low latency is worth little if the maintenance never ends. Two further setups therefore measure only how long it
 //! takes, on an idle cluster and on a saturated one.
+//!
+//! `--only` selects among the [`SETUPS`]. The quiet phase includes a checkpoint if it has its default duration. 500 updates
+//! per second nearly saturate etcd on a small host, so check with the part `rates` that it has room to spare before you compare
+//! latencies. To measure under a CPU limit, pass a script as `--subject` that enters a cgroup and then executes the server.
 
 use std::error::Error;
 use std::io;

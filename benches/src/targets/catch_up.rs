@@ -1,5 +1,8 @@
 //! Measures what it costs to bring a member up to date: the snapshots, the bytes on the link, and the memory
 //! that the Raft log takes.
+//!
+//! etcd runs with the same flags and load, and its figures are printed too. A proxy on loopback limits all that the returning
+//! member receives, whichever side has opened the connection, so the limit is the same for both servers.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,6 +1,10 @@
 //! Measures how much lists, floods and stalled disk reads delay the small requests of another client.
 //!
 //! Each target is relative to a baseline, which is the latency of the same requests without the interference.
+//!
+//! The CPU quota of a virtual machine often includes the emulation of its disks, and a machine that exhausts its quota pauses
+//! for 4 to 20 ms in every 100. That shows in the p99 of any server, so `lists` and `floods` throttle their clients. On a busy
+//! machine, those of `lists` may get so little CPU time that the measurement fails.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -7,6 +7,9 @@
 //! request (`idle`).
 //!
 //! This is a program of its own because `allocation_counter` replaces the global allocator.
+//!
+//! The instructions are those of the `dev` profile, in which only `engine`, `storage` and `raft` are optimized. They reveal
+//! added work, but they overstate the share of `net` and `service`.
 
 mod idle;
 mod in_process;

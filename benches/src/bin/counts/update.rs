@@ -3,6 +3,8 @@
 //! The update is a compare-and-swap of 4 KiB on the leader of three real members, which use mutual TLS, epoll and a
 //! frontend thread. The library `memory_calls.c` counts in all three processes. As with the system calls, the result is
 //! that of the cheapest of many series.
+//!
+//! `KONTIKI_BIN` may name a release build, but not the statically linked package, which cannot preload a library.
 
 use std::error::Error;
 use std::net::SocketAddr;

@@ -4,6 +4,20 @@
 //! `history` measures reads and watches of old revisions, and `limited_iops` a member on a cloud volume. This module
 //! runs the rounds, and measures the size and the idle CPU time of a small member. Every measurement has a new server
 //! process, and a wrong response ends the run with an error.
+//!
+//! The goals are fractions of etcd's figures in the same run. The program does not check them.
+//!
+//! | Scenario | Figure | Goal |
+//! |---|---|---:|
+//! | Start and first list | The time from exec to the last page, including the election | 0.7 |
+//! | Resuming watches, and the head of a queue | CPU time | 1/4 |
+//! | List and counts at an old revision | CPU time | 1/2 |
+//! | Replay of one key, and the idle member | CPU time | 1 |
+//! | Directory of a small store | Disk space | 1/2 |
+//! | Puts on the volume | Median latency on io_uring, also relative to epoll | 1 |
+//!
+//! The workloads of `history` and the small store run both servers with `--unsafe-no-fsync`, which shortens the fills. None of
+//! them measures the time of a write.
 
 mod history;
 mod limited_iops;

@@ -4,6 +4,9 @@
 //! is filled and then [aged](objects::Objects::age), so that reclaim is in its steady state from the first minute
 //! of the [`mix`]. A restart, a snapshot, the replacement of a member and a restore follow. The server may also be
 //! etcd.
+//!
+//! No process may be killed for lack of memory, and the data directory and the [`reads`] must level off. The figures of each step
+//! are only printed. `benches/kube-apiserver.py` times a real API server on many objects.
 
 mod members;
 mod mix;

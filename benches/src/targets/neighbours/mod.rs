@@ -2,6 +2,17 @@
 //!
 //! This module schedules the rows and writes the report. `single_run` runs one row against one server, and `verdict`
 //! checks the targets. The loads and the modest calls are in `tests/clients/go/neighbours`.
+//!
+//! In each row, etcd's Go client sends one load to a single member. Beside it, the client keeps a lease of five seconds alive,
+//! and repeats eleven modest calls: reads, puts, a transaction, a renewal and operations on watches. The slow link carries
+//! 4 Mbit/s in each direction, and queues 100 ms. There are three targets:
+//!
+//! - No call may fail that succeeds on etcd. That includes the load, and a closed connection counts as a failure.
+//! - No lease may be lost that etcd keeps, or that the baseline keeps.
+//! - No modest call's longest wait may exceed 1.5 times etcd's plus half a second. An unanswered call counts with its wait so
+//!   far, so this target says nothing where etcd needs most of a run.
+//!
+//! A row that misses a target is repeated on both servers, and the miss counts if three runs of three have it.
 
 mod row;
 mod single_run;

@@ -6,6 +6,14 @@
 //!
 //! Each try runs in a child process with its own namespaces. All clusters have the same addresses, and the
 //! harness finds the certificates for an address in a table that belongs to the process.
+//!
+//! A try starts three members with mutual TLS, each with its own network namespace and its own ext4 file system on a loop device.
+//! Kontiki runs with two frontend threads. The try fails unless it can show that its fault has reached the member. `row`
+//! defines the clients and the columns, and the report states the faults and the targets.
+//!
+//! Tries that run at the same time disturb each other, so compare short gaps only with `--jobs 1`. The loss of a lease in
+//! `broken-link-follower` shows only in about 20 tries on an idle host, because it is likely only while the client's calls come
+//! in regular pairs (see `findings/grpc-go-round-robin-favours-a-refusing-server.sh`).
 
 mod program;
 mod row;

@@ -66,12 +66,23 @@ impl fmt::Display for Row {
 }
 
 /// A way of reaching the cluster. All clients run in every try of a row that is not short, and each has its own table.
+///
+/// All but the gateway client are etcd's Go client with kube-apiserver's dial and keepalive settings. They do not wait for
+/// earlier requests, and give each five seconds. Each also renews a lease of ten seconds, at first through the faulty member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Client {
+    /// The client uses all members in turn. Its three watches require a leader, begin on different members, and are
+    /// resumed if they end.
     AllEndpoints,
+    /// The client knows only the faulty member, as kube-apiserver does under kubeadm.
     OneEndpoint,
+    /// The client begins on the faulty member. Like Patroni before 4.0.6, it repeats a request on the next member only if
+    /// the connection fails, or after a third of the request's time.
     Gateway,
+    /// The client connects through HAProxy, and begins on the faulty member. HAProxy connects to each member every second,
+    /// and closes that member's connections after two failures.
     TcpBalancer,
+    /// The client connects through an HAProxy that checks `/readyz` instead.
     ReadyzBalancer,
 }
 
@@ -112,13 +123,23 @@ impl Client {
 /// A column of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Column {
+    /// The longest time without a successful write. It stays short if only the requests to one member fail.
     WriteGap,
+    /// The longest time without a successful linearizable read.
     ReadGap,
+    /// The longest time for which one of the watches received no event.
     WatchGap,
+    /// The writes and reads that returned an error, or had no answer one second after the last request had started.
     FailedRequests,
+    /// Whether the client has gone without a confirmed renewal for a whole TTL.
     LostLeases,
+    /// The time from the end of the fault to the next successful write. If the client's only member has refused connections,
+    /// this is mostly the rest of a step of gRPC's back-off, which varies by seconds.
     Recovery,
+    /// The time until the faulty member's answers are right and stay so. It should pass only if its disk works and it can
+    /// serve a write. A refused connection counts as a failing answer, and silence as no answer.
     TruthfulReadyz,
+    /// The number by which the term of a healthy member has risen.
     Elections,
 }
 

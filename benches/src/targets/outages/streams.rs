@@ -1,7 +1,8 @@
 //! Collects the losses of the client that never reopens a stream, and checks that short faults cause none.
 //!
-//! `benches/README.md` defines the losses, and `tests/clients/go/outage/streams` is the client. Unlike the targets in
-//! `table` and `watches`, this one does not depend on etcd's figures.
+//! The client is `tests/clients/go/outage/streams`. A stream has ended if the member has ended it or closed its connection. An
+//! event is missed if the watch skips a version, or lacks the write after the fault for 30 seconds. The lease is lost if no
+//! renewal succeeds in that time. Unlike the targets in `table` and `watches`, this one does not depend on etcd's figures.
 
 use super::row::{Contender, Row, Tally};
 

@@ -1,7 +1,7 @@
 //! Collects the numbers of watches that have ended for good or stayed silent, and compares them with etcd's.
 //!
-//! `benches/README.md` defines both terms, and `tests/clients/go/outage/watches` does the counting. Unlike the figures
-//! in `table`, these have no allowance for noise, and a single try can miss the target.
+//! The watches begin on the faulty member, and only the client library resumes them. `tests/clients/go/outage/watches` does
+//! the counting. Unlike the figures in `table`, these have no allowance for noise, and a single try can miss the target.
 
 use kontiki_tests::harness::outage::Fault;
 
@@ -29,7 +29,9 @@ pub(super) type WatchCounts = [u64; GROUPS.len()];
 /// A way in which a watch fails its application. Each has its own table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WatchFailure {
+    /// The client has closed the watch's channel before the end of the try, for any reason, including `no leader`.
     Ended,
+    /// Just before the repair, the watch is open, but lacks the event of a write that was acknowledged five seconds earlier.
     Silent,
 }
 

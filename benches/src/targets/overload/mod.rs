@@ -2,6 +2,12 @@
 //!
 //! This module lists the rows. `limited` runs those in a control group, and `distant` times large puts over a link with
 //! a delay. The loads are in `tests/clients/go/overload`.
+//!
+//! - In the rows `4gib/`, every put must succeed.
+//! - In the rows `512mib/`, the leader must keep running, there must be no election, and all requests from other addresses must
+//!   succeed.
+//! - In the rows `50ms/`, the median of five times may exceed etcd's by 10% or 25 ms, in one of up to three runs. etcd runs only
+//!   in these.
 
 mod distant;
 mod limited;

@@ -4,6 +4,9 @@
 //! Every member has a client that writes all the time, and the pause is the longest time in which none of them had
 //! a write acknowledged. Every member also has an open watch, which delays a graceful exit of etcd. The members
 //! share one host, so conversions that run together compete for its disk and processors.
+//!
+//! One follower is switched first as a trial. The times count from the SIGTERM for the other two. The baseline, an unprepared
+//! switch and a prepared one alternate on the same files of etcd. The targets assume release 0.2.0 as the baseline.
 
 mod members;
 

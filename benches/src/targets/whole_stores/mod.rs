@@ -2,6 +2,7 @@
 //!
 //! The server under test and a baseline alternate on the same files, which are in the page cache. The targets are
 //! ratios to a baseline that inserts each key into the index separately and on one thread, as release 0.1.0 does.
+//! They were set against commit `467f4827`.
 
 mod source;
 mod stores;
