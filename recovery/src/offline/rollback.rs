@@ -20,7 +20,7 @@ use engine::membership::{ClusterMembers, MemberChange, MemberProposal};
 use engine::mvcc::range::Progress;
 use engine::progress::{OnProgress, StageProgress};
 use engine::replica::{Config, Fatal, WritableStore, open};
-use engine::request::{AlarmKind, DeleteRange, KeyRange, Op, RangeEnd, Txn, Write};
+use engine::request::{AlarmKind, DeleteRange, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use engine::snapshot::bbolt::{Image, SnapshotMetadata, read_all_leases};
 use engine::types::{Member, MemberId, Revision};
 use raft::{ConfChange, ConfState};

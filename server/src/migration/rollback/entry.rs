@@ -12,8 +12,15 @@ use bytes::Bytes;
 use engine::auth::{AuthRequest, Permission, Principal};
 use engine::command::{self, Command};
 use engine::membership::MemberChange;
-use engine::request::{Compare, CompareTarget, DeleteRange, Op, Put, Range, Txn, Write};
+use engine::request::{
+    Alarm, Compact, Compare, CompareTarget, DeleteRange, Filter, KeyRange, LeaseCheckpoint, LeaseGrant, Op,
+    Put, Range, Txn, Write,
+};
 use engine::types::Member;
+use net::pb::etcdserverpb::compare::{CompareTarget as Target, TargetUnion};
+use net::pb::etcdserverpb::request_op::Request as OpRequest;
+use net::pb::{authpb, etcdserverpb as pb};
+use prost::Message;
 use recovery::offline::rollback::Action;
 use serde_json::json;
 

@@ -7,6 +7,8 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use engine::membership::ClusterMembers;
+use engine::types::Member;
+use prost::Message;
 use raft::{ConfState, MemberId};
 use recovery::offline::rollback::LogTail;
 use serde_json::{Map, Value, json};

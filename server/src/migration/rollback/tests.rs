@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use raft::ConfChange;
 use recovery::offline::rollback::Action;
+use service::rpc::kv::hot::TXN_DEPTH_MAX;
 
 use super::entry::{ROOT, encode};
 use super::{RollbackError, check_quota};
