@@ -1,7 +1,7 @@
 //! A few runs of the operator scenario. `cargo xtask sim --operator` runs many more.
 
 use sim::operator::old_copies::{self, Fate};
-use sim::operator::{self, Site};
+use sim::operator::{self, PlanCoverage, Site};
 use sim::trace::Trace;
 
 #[test]
@@ -32,6 +32,31 @@ fn operator_runs_create_and_read_the_markers_and_fail_their_first_writes() {
         }
     }
     panic!("the runs have not exercised every marker: {is_covered:?}");
+}
+
+#[test]
+fn operator_runs_offer_every_kind_of_source_and_answer_the_questions_of_a_plan() {
+    let expected = [
+        "asks for the founding",
+        "chooses a source of the kind Backup",
+        "chooses a source of the kind Member",
+        "chooses a source of the kind Snapshot",
+        "has an intact majority",
+        "names a loss of acknowledged writes",
+        "rejects a source by the rule DamagedCopy",
+        "rejects a source by the rule LostKeys",
+        "rejects a source by the rule OlderLog",
+    ];
+    let mut plans = PlanCoverage::default();
+    for seed in 0..200 {
+        let mut site = Site::new(seed);
+        operator::run_in(&mut site).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        plans.add(&site.plans);
+        if expected.iter().all(|what| plans.0.contains_key(*what)) {
+            return;
+        }
+    }
+    panic!("the runs have not exercised every part of a plan: {plans:?}");
 }
 
 #[test]
