@@ -1,4 +1,4 @@
-//! What Kontiki's tools do with the data of a member that is not running.
+//! The tools that work on the data of a member that is not running.
 //!
 //! This crate checks a data directory, exports it, chooses among the copies that a cluster has left, and creates a new
 //! directory from a snapshot file. These steps decide which data survives a disaster, so they lie below the command

@@ -22,7 +22,7 @@ pub enum Loss<'a> {
     OtherFounding {
         /// The name of that founding.
         name: String,
-        /// Its newest source.
+        /// The newest source of that founding.
         newest: &'a Source,
     },
     /// The chosen source does not record its founding, so it may not have the writes of the one that it was compared with.

@@ -40,7 +40,7 @@ pub use members::{MembersError, Membership, member_names};
 pub use rank::{Choice, Limits, RankError, Rule, newest};
 pub use revision::safe_revision;
 
-/// What the operator has asked for.
+/// The options that the operator has given.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PlanOptions<'a> {
     /// The limits on the choice of the source.

@@ -19,7 +19,7 @@ pub use summary::SourceSummary;
 pub struct Source {
     /// The name of the member, the path of the file, or `URL#CHAIN`.
     pub name: String,
-    /// Where the data comes from.
+    /// The origin of the data.
     pub kind: SourceKind,
     /// The description of the source's snapshot file.
     pub contents: Contents,

@@ -44,7 +44,7 @@ impl Site {
             }
         }
         if self.rng.one_in(6) {
-            // The members are restarted before anybody understands what has happened. Emptied ones may found a cluster.
+            // The members are restarted before the damage is noticed. Emptied ones may found a cluster.
             let steps = self.rng.below(2 * EVENT_STEPS_MAX);
             self.heal_network();
             self.run_with_faults(steps, self.members.clone())?;

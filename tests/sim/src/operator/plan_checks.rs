@@ -1,4 +1,4 @@
-//! Judges a plan of `kontiki recover` by what the sources really hold, and by what clients have seen.
+//! Compares a plan of `kontiki recover` with what the sources really hold, and with what clients have seen.
 //!
 //! The checks do not rank the sources. They state the guarantees of `docs/reference/recovery.md`:
 //!

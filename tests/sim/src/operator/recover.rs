@@ -1,7 +1,7 @@
 //! The operator's use of `kontiki recover`: summarize the hosts, answer the plan's questions, and restore it.
 //!
 //! The descriptions of the sources and the decision are those of the command, from the crate `recovery`. This module only
-//! stands in for the files between them, and for the operator. `plan_checks` judges the result.
+//! stands in for the files between them, and for the operator. `plan_checks` checks the result.
 
 use engine::membership::FoundingId;
 use recovery::plan::{

@@ -66,7 +66,7 @@ pub struct Site {
     /// The number of puts that have been acknowledged.
     pub(super) acknowledged_count: u64,
     pub(super) archive: Archive,
-    /// What the plans of `kontiki recover` have done in this run.
+    /// The counts of what the plans of `kontiki recover` have done in this run.
     pub plans: PlanCoverage,
     markers: MarkerCoverage,
 }
