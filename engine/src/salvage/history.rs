@@ -38,7 +38,7 @@ use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
-use crate::snapshot::build::hint::Hint;
+use crate::snapshot::builder::hint::Hint;
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wire::KeyValue;
 

@@ -12,8 +12,8 @@ use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::progress::{OnProgress, StageProgress};
-use crate::snapshot::build::hint::Hint;
-use crate::snapshot::build::{BuildError, StoreBuilder};
+use crate::snapshot::builder::hint::Hint;
+use crate::snapshot::builder::{BuildError, StoreBuilder};
 
 /// The largest number of bytes that are read at once for consecutive records, unless one record is larger.
 const READ_BYTES_MAX: u64 = 1 << 20;

@@ -10,10 +10,10 @@
 //! Both kinds of import, and a salvage, create the new store with a [`StoreBuilder`].
 
 pub mod bbolt;
-pub(crate) mod build;
+pub(crate) mod builder;
 pub(crate) mod transfer;
 
-pub use build::hint::Hint;
-pub use build::{BuildError, NewIndex, StoreBuilder};
+pub use builder::hint::Hint;
+pub use builder::{BuildError, NewIndex, StoreBuilder};
 pub use transfer::install::install;
 pub use transfer::{SnapshotChunk, SnapshotHeader};

@@ -49,7 +49,7 @@ use crate::mvcc::reclaim::{self, Reclaim, ReclaimCheckpoint};
 use crate::mvcc::store::{self, Store, StoreState};
 use crate::quarantine;
 use crate::request::AlarmKind;
-use crate::snapshot::build::BuildError;
+use crate::snapshot::builder::BuildError;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
 

@@ -26,7 +26,7 @@ use crate::mvcc::index::{self, Index};
 use crate::quarantine::{self, Marker, StagedIndex};
 use crate::replica::{Config, markers};
 use crate::salvage::{self, Salvage};
-use crate::snapshot::build::BuildError;
+use crate::snapshot::builder::BuildError;
 use crate::snapshot::transfer::install;
 
 /// Works like [`open`], but repairs a damaged index or history.

@@ -6,7 +6,7 @@ use storage::disk::mem::MemDisk;
 use super::*;
 use crate::replica::force_new_cluster::force_new_cluster;
 use crate::replica::tests::fixtures::{Clock, snapshot_header};
-use crate::snapshot::build::BuildError;
+use crate::snapshot::builder::BuildError;
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::types::Member;
 

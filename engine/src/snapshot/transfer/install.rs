@@ -17,8 +17,8 @@ use storage::pager;
 use super::chunk::{PREFIX_LEN, SnapshotChunk, SnapshotHeader};
 use crate::checkpoint_meta::CheckpointMeta;
 use crate::quarantine::{self, StagedIndex};
-use crate::snapshot::build::hint::Hint;
-use crate::snapshot::build::{BuildError, StoreBuilder};
+use crate::snapshot::builder::hint::Hint;
+use crate::snapshot::builder::{BuildError, StoreBuilder};
 
 /// Installs the snapshot in the spool file if it is committed and the index is older or quarantined, and then
 /// removes the spool file.

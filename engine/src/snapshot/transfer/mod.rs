@@ -3,7 +3,7 @@
 //!
 //! This module defines the format ([`chunk`]) and the follower's side. The follower writes what it receives
 //! to disk through a [`spool`], keeping a hint for each record. When the replica is reopened, [`install`]
-//! feeds the hints to [`build`](super::build), which creates the new index. `replica::snapshot` sends and receives the
+//! feeds the hints to [`builder`](super::builder), which creates the new index. `replica::snapshot` sends and receives the
 //! messages.
 //!
 //! ```text

@@ -11,7 +11,7 @@ use storage::seeded;
 use super::chunk::{self, SnapshotChunk, SnapshotHeader};
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::Record;
-use crate::snapshot::build::hint::Hint;
+use crate::snapshot::builder::hint::Hint;
 use crate::types::Seq;
 
 const FILE: FileName = FileName::Incoming;

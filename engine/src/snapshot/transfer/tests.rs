@@ -17,7 +17,7 @@ use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::mvcc::history::record::{self, Change, NewRecord};
 use crate::mvcc::history::{History, HistoryConfig, HistoryError};
 use crate::mvcc::store::StoreState;
-use crate::snapshot::build::BuildError;
+use crate::snapshot::builder::BuildError;
 use crate::types::{LeaseId, Revision, Seq};
 
 const RECORDS: u64 = 1000;
