@@ -6,7 +6,7 @@
 use std::fs::{DirBuilder, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use recovery::plan::{EarlierData, Plan};
 use recovery::source::{Contents, Member};
@@ -47,6 +47,11 @@ pub(super) enum Data {
     Exported(Contents),
     /// Nothing can be read, for this reason.
     Lost(String),
+}
+
+/// Returns the path of the export that belongs to the summary at `summary`.
+pub(super) fn export_path(summary: &Path) -> PathBuf {
+    summary.with_extension("db")
 }
 
 /// Returns the server flags that make `member` a member of the new cluster of `plan`.

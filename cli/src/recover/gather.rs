@@ -11,9 +11,8 @@ use recovery::snapshot_file::read::{self, hashed_len};
 use recovery::source::{Contents, Source, SourceKind, SourceSummary};
 
 use super::error::RecoverError;
-use super::files::{Data, JsonFile, Summary};
+use super::files::{Data, JsonFile, Summary, export_path};
 use super::snapshot::{self, modified_ms};
-use super::summarize::export_path;
 use crate::backup_source::show_progress;
 use crate::output::note;
 use crate::utl::summary;

@@ -11,7 +11,7 @@ use recovery::source::{MemberExportError, WAL_DAMAGED};
 use storage::disk::{Disk, FileName};
 
 use super::error::RecoverError;
-use super::files::{Data, JsonFile, Summary, create_directory};
+use super::files::{Data, JsonFile, Summary, create_directory, export_path};
 use super::old_data::{self, OldData};
 use super::settings::{SettingsArgs, local_member};
 use super::snapshot::{self, modified_ms};
@@ -99,11 +99,6 @@ fn blame_missing_wal(data: &mut Data) {
             contents.losses.insert(0, "Without the WAL, any writes after this revision are MISSING.".into());
         }
     }
-}
-
-/// Returns the path of the export that belongs to the summary at `summary`.
-pub(super) fn export_path(summary: &Path) -> PathBuf {
-    summary.with_extension("db")
 }
 
 /// Exports everything that can be read of `member` to `path`, and describes it.
