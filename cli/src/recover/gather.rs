@@ -65,13 +65,13 @@ impl Gathered {
         &self.locations[position.expect("the source is one of the findings")]
     }
 
-    fn add_source(&mut self, name: String, location: Location, contents: Contents) {
+    fn add_source(&mut self, name: String, peer_urls: Vec<String>, location: Location, contents: Contents) {
         let kind = match location {
             Location::Member(_) => SourceKind::Member,
             Location::Snapshot(_) => SourceKind::Snapshot,
             Location::Backup { .. } => SourceKind::Backup,
         };
-        self.findings.sources.push(Source { name, kind, contents });
+        self.findings.sources.push(Source { name, kind, peer_urls, contents });
         self.locations.push(location);
     }
 
@@ -91,7 +91,12 @@ impl Gathered {
         let summary = summary::of_file(&file, path).map_err(invalid)?;
         let mut contents = describe(&file, &summary).map_err(invalid)?;
         contents.first_seen_ms = modified_ms(path);
-        self.add_source(path.display().to_string(), Location::Snapshot(path.to_owned()), contents);
+        self.add_source(
+            path.display().to_string(),
+            Vec::new(),
+            Location::Snapshot(path.to_owned()),
+            contents,
+        );
         Ok(())
     }
 
@@ -100,7 +105,12 @@ impl Gathered {
         self.missing_wals.extend(summary.missing_wal.map(|wal| (name.clone(), wal)));
         self.findings.set_aside.push((name.clone(), summary.set_aside));
         match summary.data {
-            Data::Exported(contents) => self.add_source(name, Location::Member(export_path(path)), contents),
+            Data::Exported(contents) => self.add_source(
+                name,
+                summary.member.peer_urls.clone(),
+                Location::Member(export_path(path)),
+                contents,
+            ),
             Data::Lost(reason) => self.findings.unreadable.push(Unreadable { name, reason }),
         }
         self.findings.summarized.push(summary.member);
@@ -163,7 +173,7 @@ impl Gathered {
             }
         }
         self.findings.backup_revision = self.findings.backup_revision.max(rebuilt.highest_revision);
-        self.add_source(name, Location::Backup { file, time: rebuilt.time }, contents);
+        self.add_source(name, Vec::new(), Location::Backup { file, time: rebuilt.time }, contents);
         Ok(())
     }
 }

@@ -130,7 +130,8 @@ pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>, received: 
         lines.push(GET_LOST_KEYS_BACK.into());
     }
     let keys = counted(contents.keys, "key");
-    paragraph(&format!("Recommended source: {name}, with {keys} at revision {}.", contents.revision), &lines)
+    let heading = if limits.source.is_some() { "Chosen" } else { "Recommended" };
+    paragraph(&format!("{heading} source: {name}, with {keys} at revision {}.", contents.revision), &lines)
 }
 
 /// Returns the end of a sentence whose subject is the source that `rule` has rejected.

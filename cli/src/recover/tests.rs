@@ -29,7 +29,8 @@ fn host(name: &str) -> Member {
 
 #[test]
 fn damaged_winner_is_shown_with_the_newest_intact_source() {
-    let source = |name: &str, kind, contents| Source { name: name.into(), kind, contents };
+    let source =
+        |name: &str, kind, contents| Source { name: name.into(), kind, peer_urls: Vec::new(), contents };
     let mut damaged = contents(25, Some(LastEntry { term: 2, index: 30 }));
     damaged.losses.push("3 keys are lost.".into());
     damaged.damaged_keys = 3;

@@ -5,7 +5,7 @@
 
 use engine::types::Revision;
 
-use crate::source::{LastEntry, Source, SourceKind};
+use crate::source::{LastEntry, Member, Source, SourceKind};
 
 /// Returns the last entry of `source`, if it is known in which founding's log that entry is.
 pub(super) fn last_entry(source: &Source) -> Option<LastEntry> {
@@ -19,8 +19,8 @@ pub(super) fn complete_revision(source: &Source, all: &[&Source]) -> i64 {
     source.contents.confirmed_revision.max(confirmed_by_members(source, all))
 }
 
-/// Returns whether the sources leave open that the writes of `other` are not those that `chosen` has at the same
-/// revisions, and that they were committed instead.
+/// Returns whether the sources leave open that `other`, which has no higher revision, has committed writes in place of
+/// those that `chosen` has at the same revisions.
 pub(super) fn may_differ(other: &Source, chosen: &Source, all: &[&Source]) -> bool {
     // Logs that end in one term are copies of one leader's log, and a later leader has every committed entry.
     let terms = last_entry(other).zip(last_entry(chosen)).map(|(theirs, ours)| (theirs.term, ours.term));
@@ -29,26 +29,27 @@ pub(super) fn may_differ(other: &Source, chosen: &Source, all: &[&Source]) -> bo
     let may_be_export = chosen.kind == SourceKind::Snapshot && chosen.contents.founding_id.is_some();
     let certain =
         if may_be_export { confirmed_by_members(chosen, all) } else { complete_revision(chosen, all) };
-    !is_on_same_history && certain < other.contents.revision.min(chosen.contents.revision)
+    !is_on_same_history
+        && certain < other.contents.revision
+        && other.contents.revision <= chosen.contents.revision
 }
 
 /// Returns the revision up to which the members among `all` show that `source` has every committed write.
 ///
-/// A log has every entry that a member with an older log knows to be committed. If a majority has no later log, they would
-/// elect `source`, so it has all committed entries (Raft thesis, section 3.6.1).
+/// A log has every entry that a member with an older log knows to be committed. Moreover, other writes can have been
+/// committed in place of its own only by a majority that has a later log (Raft thesis, section 3.6.1).
 fn confirmed_by_members(source: &Source, all: &[&Source]) -> i64 {
     let has_no_later_log = |other: &&Source| {
         other.is_member()
             && last_entry(other).zip(last_entry(source)).is_some_and(|(theirs, ours)| theirs <= ours)
     };
     let older: Vec<&Source> = all.iter().copied().filter(has_no_later_log).collect();
-    // A learner has no vote, but counts towards the size of the cluster, because it may have been promoted since.
+    let may_have_later_log = |member: &&Member| {
+        !older.iter().any(|other| other.contents.is_intact() && member.is(&other.name, &other.peer_urls))
+    };
+    // The list can have members that were removed since the last checkpoint, so any two may be a majority by now.
     let members = &source.contents.members;
-    let votes = members.iter().filter(|member| {
-        !member.is_learner
-            && older.iter().any(|other| other.name == member.name && other.contents.is_intact())
-    });
-    if 2 * votes.count() > members.len() {
+    if !members.is_empty() && members.iter().filter(may_have_later_log).count() < 2 {
         return source.contents.revision;
     }
     older.iter().map(|other| other.contents.confirmed_revision).fold(Revision::INITIAL.0, i64::max)

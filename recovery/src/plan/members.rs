@@ -58,7 +58,7 @@ pub(super) fn select(
     let mut remarks = Vec::new();
     for old in recorded {
         let name = if old.name.is_empty() { old.peer_urls.join(",") } else { old.name.clone() };
-        match summarized.iter().find(|new| is_same(old, new)) {
+        match summarized.iter().find(|new| old.is(&new.name, &new.peer_urls)) {
             Some(new) if gone.contains(&new.name) => {}
             Some(new) => remarks.extend(describe_changes(old, new)),
             None => {
@@ -94,11 +94,6 @@ pub(super) fn select(
 /// Returns the names of `members`, separated by commas.
 pub fn member_names(members: &[Member]) -> String {
     members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
-}
-
-/// Returns whether `new` takes the place of `old`. A host may have been renamed, or have moved to another address.
-fn is_same(old: &Member, new: &Member) -> bool {
-    old.name == new.name || old.peer_urls.iter().any(|url| new.peer_urls.contains(url))
 }
 
 fn describe_changes(old: &Member, new: &Member) -> Vec<String> {

@@ -61,6 +61,18 @@ pub enum RankError {
         /// The name of an intact source with the same revision.
         intact: String,
     },
+    /// The operator must choose between two histories, because the sources do not show which one was committed.
+    #[error(
+        "{copy} has the higher revision, but {later} has the later log. If the members have been put back to older \
+         copies of their disks since {copy} was saved, add --source {copy}. If {copy} is the export of a member that \
+         was cut off from the others while clients wrote to it, add --source {later}"
+    )]
+    Forked {
+        /// The name of the source that the rules prefer.
+        later: String,
+        /// The name of a snapshot file or a backup that has a higher revision.
+        copy: String,
+    },
 }
 
 fn flags(foundings: &[String]) -> String {
@@ -101,6 +113,14 @@ pub(super) fn choose<'a>(foundings: &[Founding<'a>], limits: Limits<'_>) -> Resu
     let intact_equal = rejected.iter().map(|(other, _)| *other).find(is_intact_equal);
     if let Some(intact) = intact_equal.filter(|_| !source.contents.is_intact()) {
         return Err(RankError::Undecided { damaged: source.name.clone(), intact: intact.name.clone() });
+    }
+    // A member says how many of its writes are committed, but a file does not.
+    let is_higher_copy = |(other, rule): &&(&Source, Rule)| {
+        *rule == Rule::OlderLog && !other.is_member() && other.contents.revision > source.contents.revision
+    };
+    let higher: Vec<&Source> = rejected.iter().filter(is_higher_copy).map(|(other, _)| *other).collect();
+    if !higher.is_empty() {
+        return Err(RankError::Forked { later: source.name.clone(), copy: newest(higher).0.name.clone() });
     }
     Ok(Choice { source, founding, rejected })
 }

@@ -23,7 +23,7 @@ fn source(name: &str, kind: SourceKind, revision: i64) -> Source {
         members: hosts("m1 m2 m3"),
         ..Contents::default()
     };
-    Source { name: name.into(), kind, contents }
+    Source { name: name.into(), kind, peer_urls: hosts(name).remove(0).peer_urls, contents }
 }
 
 fn member(name: &str, term: u64, index: u64, revision: i64) -> Source {
@@ -59,6 +59,17 @@ impl Source {
 
     fn founded(self, founding_id: u64) -> Source {
         self.of(Some(1), Some(founding_id))
+    }
+
+    fn among(mut self, members: &str) -> Source {
+        self.contents.members = hosts(members);
+        self
+    }
+
+    /// Leaves only the URLs of the members, as after they have been added since the last checkpoint.
+    fn without_names(mut self) -> Source {
+        self.contents.members.iter_mut().for_each(|member| member.name.clear());
+        self
     }
 
     fn confirmed(mut self, revision: i64) -> Source {
@@ -163,6 +174,16 @@ fn ranking_cases() -> Vec<(&'static str, Vec<Source>, &'static [Rule])> {
             &[Unconfirmed],
         ),
         (
+            "cut off: two of the members that confirm it may have been removed",
+            vec![
+                backup(30),
+                member("m1", 2, 60, 51).confirmed(11).among("m1 m2 m3 m4 m5"),
+                member("m4", 2, 12, 8),
+                member("m5", 2, 13, 8),
+            ],
+            &[Unconfirmed, OlderLog, OlderLog],
+        ),
+        (
             "cut off: a snapshot of a later term",
             vec![file(30).at(3, 40), member("m1", 2, 60, 51).confirmed(11)],
             &[OlderLog],
@@ -221,11 +242,6 @@ fn ranking_cases() -> Vec<(&'static str, Vec<Source>, &'static [Rule])> {
                 member("m5", 2, 9, 5),
             ],
             &[OlderLog; 4],
-        ),
-        (
-            "the export of a member that was cut off does not win by its revision",
-            vec![member("m1", 3, 25, 20), file(51).at(2, 60)],
-            &[OlderLog],
         ),
         (
             "not cut off: a majority has no later log",
@@ -457,13 +473,19 @@ fn source_that_may_have_other_writes_at_the_same_revisions_is_named() {
             vec![survivor(), backup(51), member("m2", 2, 9, 5).damaged(0)],
             true,
         ),
+        (
+            "new members confirm it",
+            vec![survivor().without_names(), backup(51), member("m2", 2, 9, 5)],
+            false,
+        ),
+        ("a single member cannot be cut off", vec![file(51).among("m1"), backup(30)], false),
         ("the file may be an export", vec![file(51).at(2, 60), backup(30)], true),
         ("a member confirms the file", vec![file(51).at(2, 60), backup(30), member("m1", 2, 40, 30)], false),
         ("the file has the backup's log", vec![file(51).at(2, 60), backup(30).at(2, 40)], false),
         ("a backup has only committed writes", vec![backup(51), file(30).at(2, 40)], false),
     ];
     for (case, sources, is_named) in cases {
-        let findings = Findings { sources, ..Findings::default() };
+        let findings = Findings { summarized: hosts("m1"), sources, ..Findings::default() };
         let proposal = propose(&findings, &PlanOptions::default()).unwrap();
         assert_eq!(proposal.plan.source, findings.sources[0].name, "{case}");
         assert_eq!(
@@ -471,6 +493,20 @@ fn source_that_may_have_other_writes_at_the_same_revisions_is_named() {
             is_named,
             "{case}"
         );
+    }
+}
+
+/// The file may be the export of a member that was cut off, or the members may have been put back to older copies.
+#[test]
+fn operator_chooses_between_a_later_log_and_a_copy_with_a_higher_revision() {
+    for copy in [file(51).at(2, 60), backup(51).at(2, 60)] {
+        let name = copy.name.clone();
+        let sources = [member("m1", 3, 25, 20), copy, member("m2", 3, 25, 20)];
+        let forked = RankError::Forked { later: "m1".into(), copy: name.clone() };
+        assert_eq!(choose(&sources, Limits::default()), Err(forked));
+        for named in ["m1", &name] {
+            assert_eq!(choose(&sources, Limits { source: Some(named), ..Limits::default() }).unwrap(), named);
+        }
     }
 }
 

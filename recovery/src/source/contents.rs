@@ -28,6 +28,14 @@ pub struct Member {
     pub is_learner: bool,
 }
 
+impl Member {
+    /// Returns whether a host with these settings takes the place of this member. A host may have been renamed, or have
+    /// moved to another address.
+    pub(crate) fn is(&self, name: &str, peer_urls: &[String]) -> bool {
+        self.name == name || self.peer_urls.iter().any(|url| peer_urls.contains(url))
+    }
+}
+
 /// The last entry of a Raft log. The order is that of an election: by term, and then by index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LastEntry {

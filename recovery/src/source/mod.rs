@@ -21,6 +21,8 @@ pub struct Source {
     pub name: String,
     /// The origin of the data.
     pub kind: SourceKind,
+    /// The peer URLs in the settings of a member. Other sources have none.
+    pub peer_urls: Vec<String>,
     /// The description of the source's snapshot file.
     pub contents: Contents,
 }

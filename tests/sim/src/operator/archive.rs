@@ -111,6 +111,11 @@ impl Site {
 }
 
 fn file(name: String, backup: &Backup) -> Result<Offer, String> {
-    let source = Source { name, kind: SourceKind::Snapshot, contents: backup.describe_as_file()? };
+    let source = Source {
+        name,
+        kind: SourceKind::Snapshot,
+        peer_urls: Vec::new(),
+        contents: backup.describe_as_file()?,
+    };
     Ok(Offer { source, backup: backup.clone() })
 }

@@ -4,7 +4,8 @@
 //!
 //! 1. The chosen source has every acknowledged write that any single source has, unless the plan names that loss.
 //! 2. Naming a loss does not excuse a poor choice, so a loss also needs a reason.
-//! 3. If a majority of the members is intact, an intact chosen source has every acknowledged write.
+//! 3. If a majority of the members is intact, an intact chosen source has every acknowledged write, and the plan raises
+//!    no false alarm about it. With two members missing, the plan may take the newest one for one that was cut off.
 //! 4. The new revision is above every revision of which the plan was told.
 //! 5. The new members are those that the operator has not given up.
 
@@ -89,12 +90,18 @@ impl Site {
         };
         let intact = evidence.sources().filter(is_intact_member).count();
         let known = self.foundings.of(founding);
-        if known.voters.is_none_or(|voters| 2 * intact <= voters)
-            || !proposal.choice.source.contents.is_intact()
-        {
+        let Some(voters) = known.voters.filter(|voters| 2 * intact > *voters) else { return Ok(()) };
+        // The plan cannot know that two missing members are a minority, because the others may have been removed.
+        let is_evident = intact + 1 >= voters;
+        let has_doubted = proposal.choice.rejected.iter().any(|(_, rule)| *rule == Rule::Unconfirmed);
+        if has_doubted && !is_evident || !proposal.choice.source.contents.is_intact() {
             return Ok(());
         }
         self.plans.count("has an intact majority");
+        let is_certain = is_evident && proposal.choice.source.is_member();
+        if is_certain && proposal.losses.iter().any(|loss| matches!(loss, Loss::MayDiffer { .. })) {
+            return Err(format!("the plan doubts a member that a majority confirms: {:?}", proposal.plan));
+        }
         let checked = chosen.check(known, known.last_revision());
         checked.map_err(|loss| format!("the plan loses a write although a majority is intact: {loss}"))
     }

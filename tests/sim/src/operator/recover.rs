@@ -69,6 +69,7 @@ impl Site {
                     let source = Source {
                         name: name.clone(),
                         kind: SourceKind::Member,
+                        peer_urls: peer_urls.clone(),
                         contents: backup.member.clone(),
                     };
                     evidence.add(Offer { source, backup });
@@ -118,6 +119,11 @@ impl Site {
                 PlanError::Rank(RankError::Undecided { damaged, intact }) => {
                     self.plans.count("asks for the source");
                     source = Some(if self.was_cut_off(evidence.backup(&intact)) { damaged } else { intact });
+                }
+                PlanError::Rank(RankError::Forked { later, .. }) => {
+                    // No member is put back to an older copy of its disk in these runs.
+                    self.plans.count("asks which history was committed");
+                    source = Some(later);
                 }
                 PlanError::Members(MembersError::UnknownName(name, _)) => {
                     evidence.gone.retain(|gone| *gone != name);
