@@ -218,7 +218,7 @@ impl ChunkDirectory {
     }
 
     /// Returns the chunks that end at or after `seq`, in ascending order.
-    pub(crate) fn from_seq(&self, seq: Seq) -> &[FinishedChunk] {
+    pub(crate) fn starting_at(&self, seq: Seq) -> &[FinishedChunk] {
         &self.chunks[self.chunks.partition_point(|slot| slot.info.last_seq < seq)..]
     }
 

@@ -682,7 +682,7 @@ impl History {
         if self.records.finished.last()?.info.last_seq <= after {
             return None;
         }
-        let chunks = self.records.finished.from_seq(Seq(after.0 + 1));
+        let chunks = self.records.finished.starting_at(Seq(after.0 + 1));
         let is_old = chunks.len() > self.config.mapped_bytes / self.config.chunk_bytes / 2;
         Some(ChunkAge { info: chunks[0].info, is_old, is_cold: self.records.is_cold(&chunks[0]) })
     }

@@ -69,7 +69,7 @@ impl Records {
     ///
     /// Returns [`CacheMiss::Run`] if the chunk is not in memory.
     pub(crate) fn run(&self, from: Seq) -> Result<Option<Run<'_>>, CacheMiss> {
-        let Some(slot) = self.finished.from_seq(from).first() else {
+        let Some(slot) = self.finished.starting_at(from).first() else {
             let active = self.active.as_ref().filter(|active| active.table().last_seq() >= from);
             return Ok(
                 active.map(|active| run(active.table(), active.bytes(), from, active.table().last_seq()))
@@ -90,7 +90,7 @@ impl Records {
 impl History {
     /// Requests the cold chunks among the `READ_AHEAD_CHUNKS` that follow the chunk that starts at `first`.
     pub(super) fn read_ahead_after(&mut self, first: Seq, purpose: ReadPurpose) {
-        let slots = self.records.finished.from_seq(first).iter().skip(1).take(READ_AHEAD_CHUNKS);
+        let slots = self.records.finished.starting_at(first).iter().skip(1).take(READ_AHEAD_CHUNKS);
         for slot in slots {
             if self.records.is_cold(slot) {
                 let request = LoadRequest::Run(slot.info.first_seq);

@@ -36,7 +36,7 @@ impl ScrubExtent {
 impl History {
     /// Returns the first written chunk that starts after the record `after`. The active chunk comes last.
     pub(crate) fn next_scrub_extent(&self, after: Seq) -> Option<ScrubExtent> {
-        let mut later = self.records.finished.from_seq(after).iter();
+        let mut later = self.records.finished.starting_at(after).iter();
         if let Some(chunk) = later.find(|chunk| chunk.info.first_seq > after && chunk.written) {
             return Some(ScrubExtent::Finished(chunk.info));
         }
