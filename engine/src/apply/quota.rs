@@ -25,7 +25,8 @@ pub(crate) fn cost(write: &Write<'_>) -> u64 {
 }
 
 fn put_cost(put: &Put<'_>) -> u64 {
-    PUT_OVERHEAD + put.key.len() as u64 + put.value.len() as u64
+    let Put { key, value, lease: _, prev_kv: _, ignore_value: _, ignore_lease: _ } = *put;
+    PUT_OVERHEAD + key.len() as u64 + value.len() as u64
 }
 
 /// Returns the cost of the more expensive branch.

@@ -174,13 +174,15 @@ impl<'a> Describer<'a> {
     }
 
     fn put(&mut self, put: &Put<'_>) {
-        if let Some(listed) = self.keys("put", write_access(put.prev_kv), KeyRange::new(put.key, &[])) {
-            listed.lease = named_lease(put.lease);
+        let Put { key, value: _, lease, prev_kv, ignore_value: _, ignore_lease: _ } = *put;
+        if let Some(listed) = self.keys("put", write_access(prev_kv), KeyRange::new(key, &[])) {
+            listed.lease = named_lease(lease);
         }
     }
 
     fn delete(&mut self, delete: &DeleteRange<'_>) {
-        self.keys("delete", write_access(delete.prev_kv), delete.keys);
+        let DeleteRange { keys, prev_kv } = *delete;
+        self.keys("delete", write_access(prev_kv), keys);
     }
 
     /// Describes both branches of a transaction. The decoder has bounded the depth of the recursion.

@@ -87,7 +87,8 @@ fn keys_len(keys: KeyRange<'_>) -> usize {
 }
 
 fn put_len(put: &Put<'_>) -> usize {
-    put.key.len() + put.value.len()
+    let Put { key, value, lease: _, prev_kv: _, ignore_value: _, ignore_lease: _ } = *put;
+    key.len() + value.len()
 }
 
 #[cfg(test)]

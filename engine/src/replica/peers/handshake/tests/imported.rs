@@ -8,14 +8,7 @@ use crate::replica::{Notice, markers};
 use crate::request::{AlarmKind, Compact, Put};
 
 fn put(value: &[u8], ignore_lease: bool) -> Write<'_> {
-    Write::Put(Put {
-        key: value,
-        value,
-        lease: LeaseId(0),
-        prev_kv: false,
-        ignore_value: false,
-        ignore_lease,
-    })
+    Write::Put(Put { key: value, value, ignore_lease, ..Put::default() })
 }
 
 /// Returns a stopped cluster whose logs end with `last`. Its other entries are the same in every call.
