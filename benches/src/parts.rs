@@ -85,7 +85,7 @@ static PARTS: [Part; 24] = [
     },
     Part {
         name: "idle",
-        question: "How much CPU time and memory does an idle member use?",
+        question: "How much CPU time and memory does an idle member use, empty and with many keys?",
         cost: "25 min",
         kind: Kind::Comparison(Comparison::Idle),
     },
@@ -116,7 +116,7 @@ static PARTS: [Part; 24] = [
     Part {
         name: "interference",
         question: "Do other clients' lists, floods or stalled disk reads delay small requests?",
-        cost: "2 min; a server with test-only flags",
+        cost: "2 min; --subject must have test-only flags",
         kind: Kind::Targets(|options, report| {
             interference::run(&options.common, &options.interference, report)
         }),

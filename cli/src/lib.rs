@@ -24,9 +24,9 @@
 //! - The commands that work on a running cluster are its clients, and have their logic here. Among them are `undo`,
 //!   `history`, `status`, `top`, `du` and `chart`. The exceptions are `backup` and `bench`, whose work is done by the
 //!   crates `backup` and `load`.
-//! - Whatever decides about the data of a stopped member is in the crate `recovery`: the offline tools, the reader of
-//!   snapshot files, and the choice of a source in `recovery::plan`. The simulator may use that crate but not this one,
-//!   so it can test those decisions. `recover` and `utl` add the files, the paths and the questions to the operator.
+//! - The work on the data of a stopped member is in the crate `recovery`: the offline tools, the reader of snapshot files,
+//!   and the choice of a source in `recovery::plan`. The simulator may use that crate but not this one. `recover` and `utl`
+//!   add the files, the paths, the questions to the operator, and the refusal to replace the wrong directory.
 //! - `check-config` and `migrate` run the code of the crate `server`, and `tune` runs that of `tuning`.
 //!
 //! The server's own flags are not parsed here: they follow Go's syntax, and `server::config` parses them.
@@ -227,7 +227,7 @@ enum Command {
     #[command(verbatim_doc_comment, after_help = check_config::EXAMPLES)]
     CheckConfig(check_config::CheckConfigArgs),
 
-    /// Prepare the switch of a cluster from etcd to Kontiki, or go back to etcd.
+    /// Prepare the switch of a cluster from etcd to Kontiki, or roll it back.
     #[command(subcommand, verbatim_doc_comment, after_help = migrate::EXAMPLES)]
     Migrate(migrate::Command),
 

@@ -42,6 +42,10 @@ const COMMANDS: [(&str, Advice); 20] = [
     ("version", Advice::Other("Run `kontiki --version`.")),
 ];
 
+/// The tasks whose command is below another one. Only the whole name selects them.
+const NESTED: [(&str, &str); 2] =
+    [("restore", RESTORE), ("rollback", "To go back to etcd, see `kontiki help migrate rollback`.")];
+
 /// The names in [`COMMANDS`] that `etcdutl` has and `kontiki utl` lacks.
 const ETCDUTL_NAMES: [&str; 3] = ["defrag", "hashkv", "version"];
 
@@ -70,6 +74,10 @@ const MEMBER: &str = "\
 etcdctl works with Kontiki: run `etcdctl member` with the same arguments.
 `kontiki status` also lists the members.";
 
+const RESTORE: &str = "\
+To restore a cluster that is down from its members, backups and snapshot files, see `kontiki help recover`.
+To bring deleted keys back into a running cluster, see `kontiki help undo`.";
+
 const SNAPSHOT: &str = "\
 To save a snapshot, run `etcdctl snapshot save FILE`, which works with Kontiki.
 To restore or inspect one, run `kontiki utl snapshot restore FILE` or `kontiki utl snapshot status FILE`.";
@@ -86,6 +94,9 @@ pub(crate) fn advice(args: &[OsString], program: &Command) -> Option<String> {
     let utl = words.next_if_eq(&"utl").and_then(|name| program.find_subcommand(name));
     let word = words.next()?;
 
+    if let Some((name, advice)) = NESTED.iter().find(|(name, _)| utl.is_none() && *name == word) {
+        return Some(format!("kontiki has no {name} command.\n{advice}"));
+    }
     let known = COMMANDS.iter().filter(|(name, _)| utl.is_none() || ETCDUTL_NAMES.contains(name));
     let matches: Vec<_> = known.filter(|(name, _)| name.starts_with(word)).collect();
     let [&(name, advice)] = matches[..] else { return None };
@@ -132,6 +143,8 @@ mod tests {
             ("utl hashkv f", "`etcdutl hashkv COPY`"),
             ("help utl defrag", "needs no defragmentation"),
             ("version", "`kontiki --version`"),
+            ("help rollback", "`kontiki help migrate rollback`"),
+            ("restore f", "`kontiki help recover`"),
         ] {
             let advice = advice_for(line).expect(line);
             assert!(advice.contains(expected) && !advice.contains("secret"), "{line}: {advice}");
@@ -158,7 +171,7 @@ mod tests {
 
     #[test]
     fn advised_commands_of_kontiki_exist() {
-        for (name, _) in COMMANDS {
+        for name in COMMANDS.map(|(name, _)| name).into_iter().chain(NESTED.map(|(name, _)| name)) {
             let advice = advice_for(name).expect(name);
             let quoted = advice.split('`').skip(1).step_by(2);
             // The server handles `--version`.

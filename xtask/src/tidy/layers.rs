@@ -215,9 +215,8 @@ fn check_manifest(file: &File) -> Vec<Finding> {
     ours.filter(|name| !layer.may_use.contains(&name.trim_start_matches("kontiki-")))
         .map(|name| {
             finding(format!(
-                "{} may not use {name}: dependencies go bin -> cli -> server -> service -> engine -> \
-                 storage -> raft; move the code to a lower crate or pass the value in",
-                layer.folder
+                "{} may not use {name}, but only {:?}; move the code to a lower crate or pass the value in",
+                layer.folder, layer.may_use
             ))
         })
         .collect()
