@@ -58,6 +58,10 @@ impl Replica {
                 self.track_leadership(now);
             }
         }
+        // A shutdown may end before the next tick, and the offline tools believe the markers that it leaves.
+        if self.shared.is_stopping {
+            self.update_markers(now);
+        }
         // This precedes the iteration's peer messages, so that views stop serving linearizable reads locally
         // before this member's vote can leave. A member can begin to shed its clients in any mode.
         if !self.shared.views.is_empty() {

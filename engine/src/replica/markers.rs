@@ -166,10 +166,11 @@ impl Markers {
         has_participated && self.find(FileName::RollbackOpen).is_some()
     }
 
-    /// Returns whether the process may exit: no operation is in flight, and a member that must stay stopped
-    /// has recorded that. The next start brings the other markers up to date.
+    /// Returns whether the process may exit: no operation is in flight, no obsolete marker is waiting for its
+    /// removal, and a member that must stay stopped has recorded that. The next start repeats what has failed.
     pub(super) fn may_stop(&self) -> bool {
-        self.in_flight.is_none() && !self.find(FileName::Refounded).is_some_and(Marker::is_missing)
+        let is_idle = self.in_flight.is_none() && self.next_removal().is_none();
+        is_idle && !self.find(FileName::Refounded).is_some_and(Marker::is_missing)
     }
 
     /// Returns whether a full disk keeps a marker from being created. A single failure does not count.

@@ -1,6 +1,6 @@
 //! Tests of members whose stores are unverified, as after an import from etcd.
 
-use storage::disk::Owner;
+use storage::disk::{FileName, Owner};
 
 use super::*;
 use crate::replica::CheckSchedule;
@@ -61,6 +61,25 @@ fn member_promises_nothing_and_serves_nothing_until_it_has_a_quorum() {
         assert!(cluster.running.values().all(|replica| replica.shared.raft.has_participated()));
     }
     assert_eq!(cluster.failures, []);
+}
+
+/// A rollback to etcd refuses a member that has the marker, and advises to start it and to try again once it serves.
+#[test]
+fn member_that_is_stopped_as_soon_as_it_serves_has_removed_its_marker() {
+    let mut cluster = stopped_after(&put(b"a", false));
+    (1..=3).for_each(|id| start_unverified(&mut cluster, MemberId(id)));
+    cluster.run_until(is_verified);
+    for (id, replica) in &mut cluster.running {
+        let disk = cluster.disks.get_mut(id).unwrap();
+        replica.stop();
+        while !replica.is_stopped() {
+            replica.advance(cluster.now).unwrap();
+            if let Some(work) = replica.poll_work() {
+                replica.perform_blocking(work, disk).unwrap();
+            }
+        }
+        assert!(!markers::exists(disk, FileName::UnverifiedImport).unwrap(), "{id}");
+    }
 }
 
 /// Reports to both members of each pair that they are connected.
