@@ -2,7 +2,7 @@
 //!
 //! One member receives updates by compare-and-swap and equally many linearizable gets. Latency counts from the time at
 //! which a request was due. The clients have real-time priority if that is allowed, because in production they would
-//! run on other hosts.
+//! run on other hosts. A [`PlainWriter`] runs beside them, and the report shows it beside each stall.
 
 use std::error::Error;
 use std::io;
@@ -19,10 +19,11 @@ use kontiki_tests::harness::remote_clients::with_realtime_priority;
 use kontiki_tests::harness::requests::{op, put};
 use load::{LoadMode, Method, Plan, Summary, Target, Workload, key_bytes, random_value, run_with_callback};
 
-use crate::streams::{Pace, UpdatePlan, Updates};
+use crate::streams::{Pace, Stall, UpdatePlan, Updates};
 
 use super::counters::Counters;
 use super::node_leases::LEASE_LEN;
+use super::plain_writer::{PlainWriter, Syncs};
 use super::results::{Results, Sample};
 use super::scenario::UNLIMITED;
 
@@ -30,6 +31,8 @@ use super::scenario::UNLIMITED;
 pub(super) const PREFIX: &str = "/registry/leases/";
 /// The most objects that are updated. Their keys are spread evenly among the others, which are written in bulk.
 const UPDATED_OBJECTS_MAX: u64 = 10_000;
+/// The median latency from which a server counts as overloaded.
+pub(super) const OVERLOADED_MEDIAN: Duration = Duration::from_millis(20);
 /// The timeout for the Snapshot, Compact and Defragment calls.
 pub(super) const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -38,12 +41,15 @@ pub(super) struct FixedLoad {
     target: Target,
     keys: u64,
     pub updates: Updates,
+    writer: PlainWriter,
 }
 
 /// The outcome of one [`FixedLoad::run`].
 pub(super) struct Phase {
     pub updates: Summary,
     gets: Summary,
+    stalls: Vec<Stall>,
+    pub syncs: Syncs,
     /// The resources that all members used for one update and one get.
     usage: Sample,
 }
@@ -64,8 +70,7 @@ impl FixedLoad {
         let updates = Updates::open(&target, &plan)?;
         // etcd keeps working on a compaction for many seconds, which must not count as quiet.
         compact_and_defragment(target.address)?;
-        rustix::fs::sync();
-        Ok(FixedLoad { target, keys, updates })
+        Ok(FixedLoad { target, keys, updates, writer: PlainWriter::create()? })
     }
 
     /// Sends `rate` updates and `rate` gets per second for as long as `task` takes, and then waits for all responses.
@@ -76,7 +81,7 @@ impl FixedLoad {
         rate: f64,
         task: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<Phase> {
-        let FixedLoad { target, keys, updates } = self;
+        let FixedLoad { target, keys, updates, writer } = self;
         let workload = Workload { method: Method::Get, prefix: PREFIX, keys: *keys, value_len: 0 };
         let mode = LoadMode::OpenLoop { rate };
         let plan = Plan { workload, connections: 1, mode, duration: UNLIMITED, requests: None, seed: 1 };
@@ -88,24 +93,36 @@ impl FixedLoad {
                 |_| if is_done() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
             run_with_callback(target, &plan, &mut until_done)
         };
-        let (updates, gets) = thread::scope(|scope| {
+        let (updates, gets, syncs) = thread::scope(|scope| {
+            let syncs = scope.spawn(|| writer.run_until(is_done));
             let updates = scope.spawn(|| with_realtime_priority(update));
             let gets = scope.spawn(|| with_realtime_priority(get));
             let outcome = task();
             done.store(true, Ordering::Relaxed);
             let [updates, gets] = [updates, gets].map(|load| load.join().expect("the load does not panic"));
-            outcome.and_then(|()| Ok((updates?, gets?)))
+            let syncs = syncs.join().expect("the writer does not panic");
+            outcome.and_then(|()| Ok((updates?, gets?, syncs?)))
         })?;
-        let usage = Counters::read(processes)?.since(&before).per_operation(updates.operations);
-        Ok(Phase { updates, gets, usage })
+        let mut usage = Counters::read(processes)?.since(&before);
+        // The counters are those of the whole host, so they include the writer.
+        let (flushes, written) = syncs.cost();
+        usage.flushes = usage.flushes.saturating_sub(flushes);
+        usage.written = usage.written.saturating_sub(written);
+        let usage = usage.per_operation(updates.operations);
+        Ok(Phase { updates, gets, stalls: self.updates.stalls().to_vec(), syncs, usage })
     }
 }
 
 impl Phase {
     /// Records the phase as the scenarios `updates{suffix}` and `gets{suffix}`. No result is left out because of the host.
     pub(super) fn record(&self, suffix: &str, results: &mut Results) {
-        let Phase { updates, gets, usage } = self;
-        results.add(&format!("updates{suffix}"), usage.with_timing(updates));
+        let Phase { updates, gets, stalls, syncs, usage } = self;
+        let scenario = format!("updates{suffix}");
+        results.add(&scenario, usage.with_timing(updates));
+        // The latency of an overloaded server is no stall.
+        for stall in stalls.iter().filter(|_| updates.latencies.quantile(0.5) < OVERLOADED_MEDIAN) {
+            results.add_stall(&scenario, stall.longest, syncs.longest_during(&stall.period));
+        }
         // The gets end early if they fall behind. Their rate then refers to the whole phase, and they have no latencies.
         let gets = if gets.kept_up && gets.failures == 0 {
             Sample::default().with_timing(gets)

@@ -28,6 +28,7 @@ mod fixed_load;
 mod idle;
 mod node_leases;
 mod pipeline;
+mod plain_writer;
 mod rates;
 mod redis;
 mod restart;

@@ -152,6 +152,8 @@ pub struct Results {
     /// The number of rounds without a result, keyed by a text that names the server, the scenario and the
     /// reason.
     pub(super) missing: BTreeMap<String, usize>,
+    /// The rows of the table of stalls.
+    pub(super) stalls: Vec<[String; 5]>,
     round: usize,
     server: String,
 }
@@ -185,6 +187,13 @@ impl Results {
         let metric = Metric::Single(unit);
         self.log(scenario, &format!("{} {unit}", metric.format(value)));
         self.push(scenario, metric, value);
+    }
+
+    /// Records a stall in which an `update` of `scenario` took this long, and the longest `sync` of the plain writer then.
+    pub(super) fn add_stall(&mut self, scenario: &str, update: Duration, sync: Duration) {
+        let [update, sync] = [update, sync].map(|time| format!("{:.1}", time.as_secs_f64() * 1e3));
+        self.log(scenario, &format!("a stall of {update} ms, beside a sync of {sync} ms"));
+        self.stalls.push([scenario.to_owned(), self.server.clone(), self.round.to_string(), update, sync]);
     }
 
     /// Prints a progress line for the current round and server. The text is not included in the report.

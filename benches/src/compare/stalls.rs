@@ -1,22 +1,20 @@
 //! The `stalls` part: whether long waits for the disk come from a server or from the host.
 //!
-//! A plain writer overwrites 4 KiB of a file and syncs it, about a hundred times per second. It runs alone, and then
-//! beside three members of each server, which share its disk and serve a [`FixedLoad`] with a compaction each minute. If
-//! its slow syncs are as frequent when it is alone, no server causes them. The counts are sums over the rounds.
+//! A [`PlainWriter`] runs alone, and then beside three members of each server, which share its disk and serve a
+//! [`FixedLoad`] with a compaction each minute. If its slow syncs are as frequent when it is alone, no server causes them.
+//! The counts are sums over the rounds.
 
 use std::error::Error;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kontiki_tests::harness::remote_clients::with_realtime_priority;
 use kontiki_tests::harness::scratch::Scratch;
 
 use super::cluster;
 use super::contender::Contender;
 use super::fixed_load::{FixedLoad, compact_and_wait};
+use super::plain_writer::PlainWriter;
 use super::results::Results;
 use super::scenario::Options;
 
@@ -25,10 +23,6 @@ const ALONE: &str = "no server";
 /// Updates per second, and gets per second.
 const RATE: f64 = 500.0;
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
-/// The writer's pause between two syncs.
-const PAUSE: Duration = Duration::from_millis(10);
-const BLOCK: [u8; 4096] = [1; 4096];
-const FILE_BLOCKS: usize = 1024;
 /// The syncs that take at least these times are counted.
 const THRESHOLDS_MS: [u64; 4] = [20, 50, 100, 200];
 
@@ -74,18 +68,15 @@ fn sync_beside(
     let leader = cluster.clients()[cluster.wait_leader()?];
     let mut load = FixedLoad::open(leader.into(), options.keys, true)?;
     let compactions = options.sustain.div_duration_f64(COMPACTION_INTERVAL).ceil() as u32;
-    let mut times = Vec::new();
+    let end = Instant::now() + options.sustain;
     let phase = load.run(&cluster::processes(&mut cluster), RATE, || {
-        thread::scope(|scope| {
-            let writer = scope.spawn(|| sync_for(options.sustain));
-            // The pause comes first, because the store has just been compacted.
-            for _ in 1..compactions {
-                thread::sleep(COMPACTION_INTERVAL);
-                compact_and_wait(leader, Duration::ZERO)?;
-            }
-            times = writer.join().expect("the writer does not panic")?;
-            Ok(())
-        })
+        // The pause comes first, because the store has just been compacted.
+        for _ in 1..compactions {
+            thread::sleep(COMPACTION_INTERVAL);
+            compact_and_wait(leader, Duration::ZERO)?;
+        }
+        thread::sleep(end.saturating_duration_since(Instant::now()));
+        Ok(())
     })?;
     phase.record(" at 500/s, beside the writer", results);
     results.add_value(
@@ -93,28 +84,14 @@ fn sync_beside(
         "ms",
         longest_ms(&[phase.updates.latencies.quantile(1.0)]),
     );
-    Ok(times)
+    Ok(phase.syncs.durations().collect())
 }
 
 /// Runs the writer for `duration`, and returns the time of each write together with its sync.
 fn sync_for(duration: Duration) -> io::Result<Vec<Duration>> {
-    let scratch = Scratch::new("stalls")?;
-    let file = File::create(scratch.path().join("file"))?;
-    // As in a WAL, the blocks exist before they are written, so a sync changes no metadata. They are written one by
-    // one, because the kernel would cache a larger write in larger units, and write those back as a whole.
-    (0..FILE_BLOCKS).try_for_each(|block| file.write_all_at(&BLOCK, (block * BLOCK.len()) as u64))?;
-    // This also waits until the files of the previous cluster have been freed.
-    rustix::fs::syncfs(&file)?;
+    let writer = PlainWriter::create()?;
     let end = Instant::now() + duration;
-    let sync = |block: usize| {
-        thread::sleep(PAUSE);
-        let started = Instant::now();
-        file.write_all_at(&BLOCK, (block * BLOCK.len()) as u64)?;
-        file.sync_data().map(|()| started.elapsed())
-    };
-    with_realtime_priority(|| {
-        (0..FILE_BLOCKS).cycle().take_while(|_| Instant::now() < end).map(sync).collect()
-    })
+    Ok(writer.run_until(|| Instant::now() >= end)?.durations().collect())
 }
 
 fn longest_ms(times: &[Duration]) -> f64 {

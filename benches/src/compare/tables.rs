@@ -8,8 +8,10 @@ use anyhow::{Context, Result, anyhow};
 
 use super::baseline::baseline_table;
 use super::chart;
+use super::fixed_load::OVERLOADED_MEDIAN;
 use super::results::{Metric, Results};
 use crate::report::Report;
+use crate::streams::STALL_MIN;
 
 const INTRODUCTION: &str = "\
 Values are medians over the rounds, with the minimum and maximum in parentheses. In a scenario name, `10x100`
@@ -37,10 +39,15 @@ pub(crate) fn summarize(results: &Results, folder: &Path, name: &str, report: &m
     }
     let missing =
         results.missing.iter().map(|(what, rounds)| format!("- {what} (rounds affected: {rounds})\n"));
+    let stall_legend = format!(
+        "Each row is a period in which updates waited for {STALL_MIN:?} or more. A plain writer synced a file on the same disk\n\
+         every 10 ms. Measurements with a median latency of {OVERLOADED_MEDIAN:?} or more are left out."
+    );
     let sections = [
         ("Comparison with the baseline", Some(BASELINE_LEGEND), baseline_table(results)),
         ("Throughput and latency", None, sample_table(results)),
         ("Times and resource usage", None, single_value_table(results)),
+        ("Stalls", Some(&stall_legend), stall_table(results)),
         ("Scenarios without a result", None, missing.collect()),
     ];
     for (title, legend, body) in sections.into_iter().filter(|(_, _, body)| !body.is_empty()) {
@@ -48,6 +55,16 @@ pub(crate) fn summarize(results: &Results, folder: &Path, name: &str, report: &m
         report.append(&format!("\n## {title}\n\n{legend}{body}"));
     }
     Ok(())
+}
+
+fn stall_table(results: &Results) -> String {
+    let rows: String = results.stalls.iter().map(|cells| format!("| {} |\n", cells.join(" | "))).collect();
+    if rows.is_empty() {
+        return rows;
+    }
+    format!(
+        "| Scenario | Server | Round | Longest update, ms | The writer's longest sync then, ms |\n|---|---|---:|---:|---:|\n{rows}"
+    )
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

@@ -20,5 +20,5 @@ mod watch;
 pub use mix::{Mix, MixPlan, MixSummary, Operation};
 pub use reads::{ReadKind, ReadPlan, run_reads};
 pub use renewals::{RenewalPlan, Renewals};
-pub use updates::{Overload, Pace, UpdatePlan, Updates};
+pub use updates::{Overload, Pace, STALL_MIN, Stall, UpdatePlan, Updates};
 pub use watch::{WatchPlan, WatchScope, Watchers};

@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
@@ -39,6 +40,8 @@ const CREATIONS_IN_FLIGHT: usize = 512;
 const IN_FLIGHT_PERIOD: Duration = Duration::from_millis(100);
 /// A run fails if a response or an event is outstanding and nothing arrives for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// An update with at least this latency is part of a [`Stall`].
+pub const STALL_MIN: Duration = Duration::from_millis(100);
 
 /// The objects and the clients of an update workload.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +56,7 @@ pub struct UpdatePlan {
     pub connections: usize,
     /// The maximum number of updates in flight on each connection.
     pub streams: usize,
-    /// Whether one watcher watches the prefix, with `prev_kv`.
+    /// Whether one watcher watches the prefix. It asks for `prev_kv`, as the watch cache of Kubernetes does up to 1.37.
     pub watch: bool,
     /// The time between compactions. Each run begins with one, and each compaction discards the revisions
     /// that preceded the previous one, as in Kubernetes. `None` means that there are none.
@@ -93,6 +96,25 @@ impl std::fmt::Display for Overload {
     }
 }
 
+/// A period in which some update was always waiting, each of them for at least [`STALL_MIN`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stall {
+    /// The time from when the first of these updates was due until the last had its response.
+    pub period: Range<Instant>,
+    /// The highest latency among them.
+    pub longest: Duration,
+}
+
+/// Adds an update to `stalls` that has had its response at `end`, after the given `latency`.
+fn record_stall(stalls: &mut Vec<Stall>, end: Instant, latency: Duration) {
+    let mut stall = Stall { period: end - latency..end, longest: latency };
+    while let Some(earlier) = stalls.pop_if(|earlier| earlier.period.end >= stall.period.start) {
+        stall.period.start = stall.period.start.min(earlier.period.start);
+        stall.longest = stall.longest.max(earlier.longest);
+    }
+    stalls.push(stall);
+}
+
 /// An update workload whose objects have been created. It can be run any number of times.
 pub struct Updates {
     plan: UpdatePlan,
@@ -115,6 +137,7 @@ pub struct Updates {
     compact_next: u64,
     last_input: Instant,
     overload: Option<Overload>,
+    stalls: Vec<Stall>,
     /// The buffer in which requests are encoded.
     message: Vec<u8>,
 }
@@ -148,6 +171,7 @@ impl Updates {
             compact_next: 0,
             last_input: Instant::now(),
             overload: None,
+            stalls: Vec::new(),
             message: Vec::new(),
         };
         let (start, mut sent) = (Instant::now(), 0);
@@ -198,6 +222,7 @@ impl Updates {
         let mut latencies = Latencies::default();
         let (mut sent, mut slow) = (0u64, 0u64);
         self.overload = None;
+        self.stalls.clear();
         let (mut next_send, mut next_compaction) = (start, start);
         loop {
             let (now, kept_up) = (Instant::now(), self.overload.is_none());
@@ -268,6 +293,11 @@ impl Updates {
         self.overload
     }
 
+    /// Returns the stalls of the latest run, in order.
+    pub fn stalls(&self) -> &[Stall] {
+        &self.stalls
+    }
+
     /// Returns whether all responses and all events have arrived.
     fn is_settled(&self) -> bool {
         self.idle.len() == self.revisions.len()
@@ -322,7 +352,11 @@ impl Updates {
                 self.revisions[object as usize] = revision;
                 self.revision = self.revision.max(revision);
                 self.idle.push_back(object);
-                record(self.last_input.saturating_duration_since(due));
+                let latency = self.last_input.saturating_duration_since(due);
+                if latency >= STALL_MIN {
+                    record_stall(&mut self.stalls, self.last_input, latency);
+                }
+                record(latency);
             } else if let Some(watched) = self.watched.as_mut().filter(|_| index > updaters) {
                 *watched = check_events(message, *watched, self.plan.value_len)?;
             }
@@ -435,6 +469,19 @@ mod tests {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
     use super::*;
+
+    #[test]
+    fn slow_updates_that_overlap_are_one_stall() {
+        let origin = Instant::now();
+        let at = |ms| origin + Duration::from_millis(ms);
+        let mut stalls = Vec::new();
+        for (end, latency) in [(300, 290), (301, 150), (600, 100)] {
+            record_stall(&mut stalls, at(end), Duration::from_millis(latency));
+        }
+        let stall =
+            |from, to, longest| Stall { period: at(from)..at(to), longest: Duration::from_millis(longest) };
+        assert_eq!(stalls, [stall(10, 301, 290), stall(500, 600, 100)]);
+    }
 
     #[test]
     fn update_is_encoded_as_prost_would_encode_it() {
