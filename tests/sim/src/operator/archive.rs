@@ -55,9 +55,12 @@ impl Site {
         // A disk whose power is about to fail cannot be copied.
         let is_usable = self.hosts[host].power_cut_at.is_none();
         let Some(founding) = self.hosts[host].served_founding().filter(|_| is_usable) else { return Ok(()) };
-        let commit = self.hosts[host].replica().expect("it serves").raft().commit_index();
         let backup = self.export(host, false)?;
-        if backup.last_entry.index > commit.0 || !backup.member.is_intact() {
+        // The WAL may still have entries of an earlier term that the member has just replaced.
+        let raft = self.hosts[host].replica().expect("it serves").raft();
+        let is_committed =
+            backup.last_entry.term == raft.term().0 && backup.last_entry.index <= raft.commit_index().0;
+        if !is_committed || !backup.member.is_intact() {
             self.archive.exports.push(backup);
             return Ok(());
         }

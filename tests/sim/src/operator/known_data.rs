@@ -117,7 +117,9 @@ impl KnownData {
     ) -> Vec<(i64, Version)> {
         let fork = self.first_contradiction(history).unwrap_or(i64::MAX);
         let is_missing = |(at, put): &(i64, Version)| {
-            *at >= fork || !other.versions.range(at..).any(|(_, version)| version.key == put.key)
+            // A put that is proposed again after an election can get the same revision in both histories.
+            let is_on_other_history = *at >= fork && history.get(at) != Some(put);
+            is_on_other_history || !other.versions.range(at..).any(|(_, version)| version.key == put.key)
         };
         let known = holder.versions.iter().filter(|(at, put)| self.versions.get(at) == Some(put));
         known.map(|(at, put)| (*at, *put)).filter(is_missing).collect()

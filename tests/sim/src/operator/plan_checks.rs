@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use recovery::plan::{Loss, Plan, Proposal, Rule};
+use recovery::plan::{Loss, Plan, Proposal, Rule, founding_name};
 use recovery::source::Source;
 
 use super::known_data::Version;
@@ -112,11 +112,14 @@ fn is_same_founding(first: &Backup, second: &Backup) -> bool {
 }
 
 fn names_other_founding(proposal: &Proposal<'_>, holder: &Source) -> bool {
-    let founding_of = |source: &Source| source.contents.cluster().and_then(|cluster| cluster.founding);
     // The plan cannot know the founding of a snapshot of etcd. The operator is told to name only those of the right one.
-    let Some(own) = founding_of(holder) else { return true };
+    if holder.contents.founding_id.is_none() {
+        return true;
+    }
+    let own = founding_name(holder.contents.cluster());
     proposal.losses.iter().any(|loss| match loss {
-        Loss::OtherFounding { newest, .. } => founding_of(newest).is_some_and(|id| id.is_related_to(own)),
+        // The name of a provisional founding is the beginning of those that follow from it.
+        Loss::OtherFounding { name, .. } => name.starts_with(&own),
         Loss::AssumedFounding { .. } => {
             proposal.choice.founding.sources.iter().any(|own| own.name == holder.name)
         }

@@ -63,21 +63,21 @@ impl Site {
         (0..self.hosts.len()).for_each(|host| self.stop(host));
         let mut evidence = Evidence::default();
         for &host in summarized {
-            let engine::types::Member { name, peer_urls, .. } = member_of(host);
+            let Member { name, peer_urls, .. } = settings_of(host);
             match self.summarize(host)? {
                 Ok(backup) => {
                     let source = Source {
                         name: name.clone(),
                         kind: SourceKind::Member,
-                        peer_urls: peer_urls.clone(),
+                        peer_urls,
                         contents: backup.member.clone(),
                     };
                     evidence.add(Offer { source, backup });
                 }
                 Err(reason) => evidence.findings.unreadable.push(Unreadable { name: name.clone(), reason }),
             }
-            evidence.findings.set_aside.push((name.clone(), self.archive.earlier_data(host)));
-            evidence.findings.summarized.push(Member { name, peer_urls, is_learner: false });
+            evidence.findings.set_aside.push((name, self.archive.earlier_data(host)));
+            evidence.findings.summarized.push(settings_of(host));
         }
         self.offer_copies(wanted)?.into_iter().for_each(|offer| evidence.add(offer));
         Ok(evidence)
@@ -127,6 +127,11 @@ impl Site {
                 }
                 PlanError::Members(MembersError::UnknownName(name, _)) => {
                     evidence.gone.retain(|gone| *gone != name);
+                }
+                PlanError::Members(MembersError::NoMembers) => {
+                    let member = settings_of(self.members[0]);
+                    evidence.gone.retain(|gone| *gone != member.name);
+                    evidence.findings.summarized.push(member);
                 }
                 PlanError::Rank(RankError::NoData) => {
                     self.plans.count("has no data");
@@ -190,6 +195,12 @@ impl Site {
         }
         self.found(&backup, self.restored_position())
     }
+}
+
+/// Returns the member that the settings on `host` describe.
+fn settings_of(host: usize) -> Member {
+    let member = member_of(host);
+    Member { name: member.name, peer_urls: member.peer_urls, is_learner: false }
 }
 
 /// Returns the name under which the plan lists the founding `wanted`, or else the founding that comes closest to it.
