@@ -4,37 +4,37 @@
 //! requests. The requests are the first that read the history, so no earlier one has filled a cache.
 
 use std::io;
-use std::time::Duration;
 
 use kontiki_tests::harness::bulk;
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::proto::mvccpb::KeyValue;
 use kontiki_tests::harness::random::Random;
-use kontiki_tests::harness::requests::{del, op, put, range};
+use kontiki_tests::harness::requests::{del, del_range, op, put, range};
 use kontiki_tests::harness::server::Server;
 use kontiki_tests::harness::watch::{Watch, watch_key, watch_range};
 use kontiki_tests::harness::wire::{Conn, StreamId};
 use load::{key_bytes, random_value};
 use prost::Message;
 
-use super::{check, count_and_revision, list, settle};
-use crate::compare::counters::Counters;
+use super::{WATCH_TIMEOUT, check, count_and_revision, list, measure_cpu_ms};
 
 /// The names of the measurements in reports.
 const RESUME: &str = "500 prefix watches resume within 300000 writes";
 const OLD_LIST: &str = "list of 8000 keys in pages of 100 at an old revision";
 const OLD_COUNT: &str = "10 counts of 8000 keys at an old revision";
+const RECREATED_COUNT: &str = "10 counts of 8000 keys at a revision before they were recreated";
 const REPLAY: &str = "a watch replays 250 versions of 500 KB";
 const QUEUE_HEAD: &str = "100 reads of the head of a queue behind 8000 deleted keys";
 
 type Workload = fn(&Server) -> io::Result<f64>;
 
 /// The name and the function of each workload.
-pub(super) const WORKLOADS: [(&str, Workload); 5] = [
+pub(super) const WORKLOADS: [(&str, Workload); 6] = [
     (RESUME, resume_watches),
     (OLD_LIST, list_old_revision),
     (OLD_COUNT, count_old_revision),
+    (RECREATED_COUNT, count_before_recreation),
     (REPLAY, replay_versions),
     (QUEUE_HEAD, read_queue_head),
 ];
@@ -42,8 +42,6 @@ pub(super) const WORKLOADS: [(&str, Workload); 5] = [
 /// The number and the size of the objects that are listed, counted or deleted from the queue.
 const OBJECTS: u64 = 8_000;
 const OBJECT_LEN: usize = 2_000;
-/// How long a watch may take to deliver its next response. It only detects hangs.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Resumes watches at random revisions, as clients do after a reconnection. Each of them has missed one event, which
 /// follows a long series of writes to other keys.
@@ -111,7 +109,18 @@ fn list_old_revision(server: &Server) -> io::Result<f64> {
 }
 
 fn count_old_revision(server: &Server) -> io::Result<f64> {
+    count_objects(server, write_and_update_objects(server)?)
+}
+
+/// Counts keys whose index entries say nothing about the old revision, because they were deleted and created again since.
+fn count_before_recreation(server: &Server) -> io::Result<f64> {
     let revision = write_and_update_objects(server)?;
+    expect_ok(Client::open(server.client())?.delete(&del_range("pods/", "pods0")))?;
+    write_objects(server, 0)?;
+    count_objects(server, revision)
+}
+
+fn count_objects(server: &Server, revision: i64) -> io::Result<f64> {
     let request = pb::RangeRequest { revision, count_only: true, ..range("pods/", "pods0") };
     let mut client = Client::open(server.client())?;
     measure_cpu_ms(server, || {
@@ -124,14 +133,15 @@ fn count_old_revision(server: &Server) -> io::Result<f64> {
 
 /// Writes the objects in random order, updates each three times, and returns the revision before the updates.
 fn write_and_update_objects(server: &Server) -> io::Result<i64> {
-    let write = |version| {
-        let objects = (0..OBJECTS).map(|object| object_version(object, version));
-        bulk::apply(server.client(), objects.map(|(key, value)| op(put(key, value))))
-    };
-    write(0)?;
+    write_objects(server, 0)?;
     let (_, revision) = count_and_revision(&mut Client::open(server.client())?)?;
-    (1..=3).try_for_each(write)?;
+    (1..=3).try_for_each(|version| write_objects(server, version))?;
     Ok(revision)
+}
+
+fn write_objects(server: &Server, version: u64) -> io::Result<()> {
+    let objects = (0..OBJECTS).map(|object| object_version(object, version));
+    bulk::apply(server.client(), objects.map(|(key, value)| op(put(key, value))))
 }
 
 /// Returns the key and the value of one version of an object.
@@ -161,14 +171,6 @@ fn read_queue_head(server: &Server) -> io::Result<f64> {
         }
         Ok(())
     })
-}
-
-/// Waits until the server is idle, and returns the milliseconds of CPU time that it uses while `requests` runs.
-fn measure_cpu_ms(server: &Server, requests: impl FnOnce() -> io::Result<()>) -> io::Result<f64> {
-    settle(&[server.id()])?;
-    let before = Counters::read(&[server.id()])?;
-    requests()?;
-    Ok(Counters::read(&[server.id()])?.since(&before).cpu_us / 1e3)
 }
 
 /// Opens a stream with one watch of `keys`, without waiting for a response.

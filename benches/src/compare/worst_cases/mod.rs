@@ -1,11 +1,11 @@
-//! The `worst-cases` part: workloads that are far from the usual ones, and in which Kontiki must still cost no more
-//! than etcd.
+//! The `worst-cases` part: workloads that are far from the usual ones, or that favour etcd's design.
 //!
-//! `history` measures reads and watches of old revisions, and `limited_iops` a member on a cloud volume. This module
-//! runs the rounds, and measures the size and the idle CPU time of a small member. Every measurement has a new server
-//! process, and a wrong response ends the run with an error.
+//! `history` measures reads and watches of old revisions, `limited_iops` a member on a cloud volume, `space` the size of
+//! a store, and `watchers` what open watches cost. This module runs the rounds, and measures the size and the idle CPU time of
+//! a small member. Every measurement has a new server process, and a wrong response ends the run with an error.
 //!
-//! The goals are fractions of etcd's figures in the same run. The program does not check them.
+//! The goals are fractions of etcd's figures in the same run. The program does not check them. The measurements without a
+//! goal are the source of "Where Kontiki is behind" in `docs/performance.md`.
 //!
 //! | Scenario | Figure | Goal |
 //! |---|---|---:|
@@ -16,14 +16,17 @@
 //! | Directory of a small store | Disk space | 1/2 |
 //! | Puts on the volume | Median latency on io_uring, also relative to epoll | 1 |
 //!
-//! The workloads of `history` and the small store run both servers with `--unsafe-no-fsync`, which shortens the fills. None of
-//! them measures the time of a write.
+//! The workloads of `history` and `space`, and the small store, run both servers with `--unsafe-no-fsync`, which shortens the
+//! fills. None of them measures the time of a write.
 
 mod history;
 mod limited_iops;
+mod space;
+mod watchers;
 
 use std::error::Error;
 use std::io;
+use std::time::Duration;
 
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
@@ -33,6 +36,7 @@ use kontiki_tests::harness::server::Server;
 use load::{LoadMode, Plan};
 
 use super::contender::Contender;
+use super::counters::Counters;
 use super::idle::{cpu_percent, settle};
 use super::results::Results;
 use super::scenario::Options;
@@ -45,6 +49,9 @@ const IDLE_THREADS: &str = "idle member with 8 threads";
 
 /// The unit of the CPU time of a whole measurement.
 const CPU_MS: &str = "ms of CPU time";
+
+/// How long a watch may take to deliver its next response. It only detects hangs.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The small store has 2 MB of live values. Each pass overwrites all of them, and is followed by a compaction.
 const SMALL_KEYS: u64 = 4_000;
@@ -76,7 +83,30 @@ pub(super) fn run_worst_cases(
             Ok(())
         })?;
     }
-    // The size of a directory does not depend on the speed of the machine, so one round is enough.
+    for (name, threads) in watchers::WATCHED_PUTS {
+        alternate(name, options.rounds, &|contender, _, results| {
+            let server = start_with_threads(contender, threads)?;
+            results.add_value(
+                name,
+                "us of CPU time each",
+                watchers::cpu_us_per_put(&server, options.duration)?,
+            );
+            Ok(())
+        })?;
+    }
+    for (name, watchers) in watchers::STOPS {
+        alternate(name, options.rounds, &|contender, _, results| {
+            results.add_value(name, "ms", watchers::stop_ms(contender, watchers)?);
+            Ok(())
+        })?;
+    }
+    // Sizes do not depend on the speed of the machine, so one round is enough.
+    for shape in &space::SHAPES {
+        alternate(shape.name, 1, &|contender, _, results| {
+            results.add_value(shape.name, "MB", space::store_mb(&start_without_syncs(contender)?, shape)?);
+            Ok(())
+        })?;
+    }
     alternate(SMALL_DIRECTORY, 1, &|contender, _, results| {
         results.add_value(SMALL_DIRECTORY, "MB", small_directory_mb(contender, options)?);
         Ok(())
@@ -96,6 +126,25 @@ type Measure<'a> = dyn Fn(&Contender, usize, &mut Results) -> Result<(), Box<dyn
 /// Starts a server that does not sync its writes. That shortens the fills, which are not measured.
 fn start_without_syncs(contender: &Contender) -> Result<Server, Box<dyn Error>> {
     Ok(contender.with_flag(&contender.binary.name, "--unsafe-no-fsync").start()?.server)
+}
+
+/// Starts a server with the threads that it would have on a host with that many CPUs.
+fn start_with_threads(contender: &Contender, threads: usize) -> Result<Server, Box<dyn Error>> {
+    let mut contender = contender.clone();
+    if contender.is_kontiki() {
+        contender.binary.flags.push(format!("--kontiki-threads={threads}"));
+    } else {
+        contender.binary.launcher.extend(["env".to_owned(), format!("GOMAXPROCS={threads}")]);
+    }
+    Ok(contender.start()?.server)
+}
+
+/// Waits until the server is idle, and returns the milliseconds of CPU time that it uses while `requests` runs.
+fn measure_cpu_ms(server: &Server, requests: impl FnOnce() -> io::Result<()>) -> io::Result<f64> {
+    settle(&[server.id()])?;
+    let before = Counters::read(&[server.id()])?;
+    requests()?;
+    Ok(Counters::read(&[server.id()])?.since(&before).cpu_us / 1e3)
 }
 
 /// Returns the disk space that a small store occupies after many puts, which arrive one at a time.
@@ -118,13 +167,7 @@ fn small_directory_mb(contender: &Contender, options: &Options) -> Result<f64, B
 
 /// Returns the CPU usage of an empty member that has the threads of a host with eight or more CPUs.
 fn idle_cpu_percent(contender: &Contender, options: &Options) -> Result<f64, Box<dyn Error>> {
-    let mut contender = contender.clone();
-    if contender.is_kontiki() {
-        contender.binary.flags.push("--kontiki-threads=8".to_owned());
-    } else {
-        contender.binary.launcher.extend(["env", "GOMAXPROCS=8"].map(str::to_owned));
-    }
-    let server = contender.start()?.server;
+    let server = start_with_threads(contender, 8)?;
     settle(&[server.id()])?;
     let percent = cpu_percent(&[server.id()], options.duration)?;
     check(count_and_revision(&mut Client::open(server.client())?)? == (0, 1), "the store is not empty")?;
