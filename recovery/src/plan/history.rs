@@ -34,6 +34,22 @@ pub(super) fn may_differ(other: &Source, chosen: &Source, all: &[&Source]) -> bo
         && other.contents.revision <= chosen.contents.revision
 }
 
+/// Returns the intact voters among `all` that lack writes which `source` takes for committed, if they are a majority.
+///
+/// A majority logs every committed write, so these members have probably been put back to older copies of their disks. They
+/// have then used the same revisions, and possibly the same terms, for other writes.
+pub(super) fn majority_behind<'a>(source: &Source, all: &[&'a Source]) -> Option<Vec<&'a Source>> {
+    let voters: Vec<&Member> = source.contents.members.iter().filter(|member| !member.is_learner).collect();
+    let is_behind = |other: &&Source| {
+        other.is_member()
+            && other.contents.is_intact()
+            && other.contents.revision < source.contents.confirmed_revision
+            && voters.iter().any(|voter| voter.is(&other.name, &other.peer_urls))
+    };
+    let behind: Vec<&Source> = all.iter().copied().filter(is_behind).collect();
+    (2 * behind.len() > voters.len()).then_some(behind)
+}
+
 /// Returns the revision up to which the members among `all` show that `source` has every committed write.
 ///
 /// A log has every entry that a member with an older log knows to be committed. Moreover, other writes can have been

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::findings::{EarlierData, Findings, Unreadable};
 use super::founding::{Founding, founding_name};
-use super::history::may_differ;
+use super::history::{majority_behind, may_differ};
 use super::members::Membership;
 use super::rank::{self, Choice, Rule};
 use crate::source::Source;
@@ -48,6 +48,13 @@ pub enum Loss<'a> {
     MayDiffer {
         /// The source that may have the committed writes.
         other: &'a Source,
+        /// The chosen source.
+        chosen: &'a Source,
+    },
+    /// A majority of the members lacks committed writes of the chosen source, so it may have gone on with others.
+    MajorityBehind {
+        /// The newest member of that majority.
+        newest: &'a Source,
         /// The chosen source.
         chosen: &'a Source,
     },
@@ -98,6 +105,12 @@ impl fmt::Display for Loss<'_> {
                 "Unknown: {} may have other writes at the same revisions, if {} has the data of a member that was cut \
                  off from the others while clients wrote to it.",
                 other.name, chosen.name
+            ),
+            Loss::MajorityBehind { newest, chosen } => write!(
+                f,
+                "Unknown: most members are behind {}. If they have been put back to older copies of their disks, any \
+                 writes since then are lost. To keep those instead, add --source {}.",
+                chosen.name, newest.name
             ),
         }
     }
@@ -155,6 +168,9 @@ pub(super) fn list<'a>(
         } else if may_differ(other, choice.source, &choice.founding.sources) {
             losses.push(Loss::MayDiffer { other, chosen: choice.source });
         }
+    }
+    if let Some(behind) = majority_behind(choice.source, &choice.founding.sources) {
+        losses.push(Loss::MajorityBehind { newest: rank::newest(behind).0, chosen: choice.source });
     }
     losses
 }

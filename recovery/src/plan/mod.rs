@@ -16,7 +16,8 @@
 //! # Guarantees
 //!
 //! - The chosen source has every acknowledged write that any single source has, unless a [`Loss`] names what is missing,
-//!   or a [`RankError`] leaves the choice to the operator.
+//!   or a [`RankError`] leaves the choice to the operator. The exception is a majority that was put back to older copies of
+//!   its disks, and has since overtaken a source from before. Nothing then tells that source from an ordinary older one.
 //! - The new revision is above every revision in the [`Findings`].
 
 mod findings;

@@ -511,6 +511,44 @@ fn operator_chooses_between_a_later_log_and_a_copy_with_a_higher_revision() {
 }
 
 #[test]
+fn writes_of_a_majority_that_was_put_back_are_named_with_the_option_that_keeps_them() {
+    let put_back = |term| vec![member("m2", term, 12, 7), member("m3", term, 11, 6)];
+    let lagging = || vec![member("m2", 3, 12, 7)];
+    let with_learners = || member("m1", 3, 30, 22).among("m1 m2? m3?");
+    let cases = [
+        ("a backup", backup(22), put_back(3), true),
+        ("a file of the same term", file(22).at(3, 30), put_back(3), true),
+        ("a backup hides a file", backup(23), [put_back(4), vec![file(22).at(3, 30)]].concat(), true),
+        ("the member that was not put back", member("m1", 3, 30, 22), put_back(3), true),
+        (
+            "a leader whose last writes are not committed",
+            member("m1", 3, 30, 22).confirmed(7),
+            put_back(3),
+            false,
+        ),
+        ("a minority of three", backup(22), lagging(), false),
+        ("a minority of five", backup(22).among("m1 m2 m3 m4 m5"), put_back(3), false),
+        ("learners", with_learners(), put_back(3), false),
+        ("a damaged member", backup(22), [lagging(), vec![without_wal("m3", 6)]].concat(), false),
+    ];
+    for (case, chosen, others, is_named) in cases {
+        let sources = [vec![chosen], others].concat();
+        let findings = Findings { summarized: hosts("m2"), sources, ..Findings::default() };
+        let proposal = propose(&findings, &PlanOptions::default()).unwrap();
+        assert_eq!(proposal.plan.source, findings.sources[0].name, "{case}");
+        assert_eq!(
+            proposal.plan.losses.iter().any(|loss| loss.ends_with("--source m2.")),
+            is_named,
+            "{case}"
+        );
+
+        let limits = Limits { source: Some("m2"), ..Limits::default() };
+        let advised = propose(&findings, &PlanOptions { limits, ..PlanOptions::default() }).unwrap();
+        assert!(matches!(advised.losses[0], Loss::LaterWrites(_)), "{case}");
+    }
+}
+
+#[test]
 fn snapshot_of_etcd_does_not_hide_the_loss_of_a_founding() {
     let sources = vec![file(40).of(None, None), member("m1", 2, 9, 5), member("m2", 2, 9, 3).founded(OTHER)];
     let findings = Findings { summarized: hosts("m1 m2 m3"), sources, ..Findings::default() };

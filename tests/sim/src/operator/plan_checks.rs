@@ -69,6 +69,9 @@ impl Site {
             }
             self.plans.count("names a loss of acknowledged writes");
         }
+        if proposal.losses.iter().any(|loss| matches!(loss, Loss::MajorityBehind { .. })) {
+            self.plans.count(format_args!("finds a majority behind a {:?}", proposal.choice.source.kind));
+        }
         self.check_majority(evidence, proposal)?;
         check_revision(evidence, plan)?;
         check_members(evidence, plan)
