@@ -26,12 +26,15 @@ Examples:
 Data directories are created in $KONTIKI_TEST_DIR, or in target/tmp if that is not set. Choose a
 directory on the disk that you want to measure.";
 
-/// Measures Kontiki beside etcd and other stores, and writes reports. Fails if a measurement does, or if a target is missed.
+const ABOUT: &str = "Measures Kontiki beside etcd and other stores, and writes reports. Fails if a measurement does, or if a \
+                     target is missed.";
+
+/// The command line. Its help begins with the parts, because a reader must choose one before any option matters.
 #[derive(Debug, Parser)]
 #[command(name = "bench", bin_name = "cargo xtask bench", arg_required_else_help = true)]
-#[command(after_help = format!("{}\n{EXAMPLES}", parts::help()))]
+#[command(about = format!("{ABOUT}\n\n{}", parts::help().trim_end()), after_help = EXAMPLES)]
 struct Args {
-    /// The parts to run, from the list below
+    /// The parts to run, from the list above
     #[arg(value_name = "PART", value_parser = Part::named, required_unless_present = "readme")]
     parts: Vec<&'static Part>,
 
