@@ -221,8 +221,10 @@ impl<'a> Effects<'a> {
         if version.is_tombstone {
             return self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(&version.key));
         }
-        let is_same = |(put, checksum): &(Put<'_>, u32)| put.ignore_value || *checksum == version.checksum;
-        self.puts.iter().any(|put| *put.0.key == *version.key && is_same(put))
+        self.puts.iter().any(|&(put, checksum)| {
+            let Put { key, value: _, lease: _, prev_kv: _, ignore_value, ignore_lease: _ } = put;
+            *key == *version.key && (ignore_value || checksum == version.checksum)
+        })
     }
 
     /// Iterates over the ranges whose keys decide whether the entry creates a revision, and what it writes.

@@ -332,7 +332,14 @@ impl Replay<'_, '_> {
             }
             for (change, value) in transaction {
                 let live = self.member.live_entry(&change.key)?;
-                let put = Put { key: &change.key, value: &value, lease: change.lease, ..Put::default() };
+                let put = Put {
+                    key: &change.key,
+                    value: &value,
+                    lease: change.lease,
+                    prev_kv: false,
+                    ignore_value: false,
+                    ignore_lease: false,
+                };
                 self.member.retry(|store| match live.filter(|_| change.is_tombstone) {
                     Some(live) => store.delete(put.key, &live),
                     None => store.put(&put).map(drop),

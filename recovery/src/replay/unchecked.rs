@@ -130,7 +130,14 @@ impl UncheckedRequests {
                 !newest.is_live() && Some(newest.modified) == deleted_at && member.has_lease(entry.lease)?;
             if is_restored {
                 let value = member.value(&entry)?;
-                let put = Put { key: &key, value: &value, lease: entry.lease, ..Put::default() };
+                let put = Put {
+                    key: &key,
+                    value: &value,
+                    lease: entry.lease,
+                    prev_kv: false,
+                    ignore_value: false,
+                    ignore_lease: false,
+                };
                 member.retry(|store| store.put(&put))?;
             }
             kept.extend((is_restored || newest.seq == entry.seq).then_some(key));
