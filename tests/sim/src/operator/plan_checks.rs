@@ -95,7 +95,8 @@ impl Site {
         let known = self.foundings.of(founding);
         let Some(voters) = known.voters.filter(|voters| 2 * intact > *voters) else { return Ok(()) };
         // The plan cannot know that two missing members are a minority, because the others may have been removed.
-        let is_evident = intact + 1 >= voters;
+        // For the same reason, it must count the removed members that the source still lists.
+        let is_evident = intact + 1 >= voters.max(proposal.choice.source.contents.members.len());
         let has_doubted = proposal.choice.rejected.iter().any(|(_, rule)| *rule == Rule::Unconfirmed);
         if has_doubted && !is_evident || !proposal.choice.source.contents.is_intact() {
             return Ok(());

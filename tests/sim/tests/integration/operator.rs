@@ -80,6 +80,11 @@ fn intact_member_is_restored_if_a_salvaged_one_has_the_same_log() {
 }
 
 #[test]
+fn plan_may_doubt_a_sole_voter_whose_data_still_lists_the_removed_members() {
+    operator::run(80_003_055).unwrap();
+}
+
+#[test]
 fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
     let fates: Vec<Fate> =
         (0..20).flat_map(|seed| old_copies::run(seed, &mut Trace::default()).unwrap()).collect();
