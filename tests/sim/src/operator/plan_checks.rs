@@ -102,7 +102,12 @@ impl Site {
             return Ok(());
         }
         self.plans.count("has an intact majority");
-        let is_certain = is_evident && proposal.choice.source.is_member();
+        // The operator may have preferred a member that was cut off to a damaged one. No majority confirms its log.
+        let has_later_log = |(other, _): (&Source, &Backup)| {
+            other.contents.last_entry > proposal.choice.source.contents.last_entry
+        };
+        let is_outdated = evidence.sources().filter(is_intact_member).any(has_later_log);
+        let is_certain = is_evident && proposal.choice.source.is_member() && !is_outdated;
         if is_certain && proposal.losses.iter().any(|loss| matches!(loss, Loss::MayDiffer { .. })) {
             return Err(format!("the plan doubts a member that a majority confirms: {:?}", proposal.plan));
         }

@@ -85,6 +85,11 @@ fn plan_may_doubt_a_sole_voter_whose_data_still_lists_the_removed_members() {
 }
 
 #[test]
+fn plan_may_doubt_a_member_that_was_cut_off_if_the_operator_prefers_it_to_a_damaged_one() {
+    operator::run(427).unwrap();
+}
+
+#[test]
 fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
     let fates: Vec<Fate> =
         (0..20).flat_map(|seed| old_copies::run(seed, &mut Trace::default()).unwrap()).collect();
