@@ -285,6 +285,10 @@ impl World {
         if self.is_decommissioned() {
             return Ok(true);
         }
+        // The member may have found damage and received a new store while the others were inspected.
+        if self.is_running() && self.replica().integrity().is_verifying_repair() {
+            return Ok(false);
+        }
         if !self.is_quarantined(node)
             && let Err(error) = self.inspect_node()
             && !self.is_quarantined(node)

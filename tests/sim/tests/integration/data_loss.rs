@@ -134,3 +134,8 @@ fn recovery_scenario_passes_with_every_fault() {
 fn member_that_is_rolled_back_with_its_whole_log_serves_after_its_repair() {
     cluster::run_with_disk_faults(20_834_000_075).unwrap();
 }
+
+#[test]
+fn member_is_inspected_only_after_it_has_verified_its_repair() {
+    cluster::run_with_disk_faults(20_823_000_026).unwrap();
+}
