@@ -114,11 +114,12 @@ impl LogRemains {
 
     /// Returns the highest revision at which an entry compacts the store, which has `revision` and `auth`
     /// before the first entry. The search ends at an entry that could make an earlier compaction matter or a
-    /// later one fail.
+    /// later one fail. Only the entries that certainly create a revision are counted, because the WAL also holds
+    /// compactions that were refused for a future revision.
     pub(super) fn compaction(&self, mut revision: Revision, auth: &Auth) -> Option<Revision> {
         let mut highest = None;
         for entry in self.effects().take_while(|entry| !entry.affects_compaction) {
-            revision.0 += i64::from(entry.may_write());
+            revision.0 += i64::from(entry.is_unconditional_put);
             let succeeds = |(at, principal): &(Revision, Principal<'_>)| {
                 *at <= revision && auth.check_admin(*principal).is_ok()
             };
@@ -210,10 +211,6 @@ impl<'a> Effects<'a> {
             Op::Range(range) => self.affects_compaction |= range.revision != 0,
             Op::Unset => {}
         }
-    }
-
-    fn may_write(&self) -> bool {
-        !self.puts.is_empty() || !self.deletes.is_empty() || self.revoked.is_some()
     }
 
     /// Returns whether one of the entry's changes may have produced `version`.

@@ -199,8 +199,11 @@ impl Salvage {
         let auth = Auth::from_rows(
             auth_rows.filter_map(|(_, key, value)| auth::record::parse_row(key, value)).collect(),
         );
-        let is_history_needed =
-            loss.compacted.is_some() && log.compaction(state.revision, &auth) < Some(*required_compaction);
+        // During an alarm, even an unconditional put fails and creates no revision.
+        let has_alarm = self.rows.iter().any(|(table, ..)| *table == Table::Alarm);
+        let compaction =
+            log.compaction(state.revision, &auth).filter(|at| !has_alarm || *at <= state.revision);
+        let is_history_needed = loss.compacted.is_some() && compaction < Some(*required_compaction);
         let other_loss = LossReport { lost_revisions: Vec::new(), compacted: None, ..loss.clone() };
         log.is_complete && !is_history_needed && other_loss == LossReport::default()
     }

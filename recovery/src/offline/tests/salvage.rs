@@ -343,6 +343,17 @@ fn damage_that_a_compaction_has_made_irrelevant_is_repaired() {
 }
 
 #[test]
+fn compaction_that_was_refused_for_a_future_revision_does_not_excuse_damage() {
+    let mut member = member_with_an_overwrite().checkpoint_twice(5);
+    member.write(&Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"absent", b""), prev_kv: false }));
+    let future = Compact { revision: member.revision().0 + 1, physical: false };
+    member.write_denied(ROOT, &Write::Compact(future));
+    let mut disk = member.disk;
+    flip_history(&mut disk, 1);
+    assert!(repair(disk, true).is_none(), "the history is still needed");
+}
+
+#[test]
 fn repair_survives_a_crash_at_every_operation() {
     let mut member = member_with_an_overwrite();
     member.compact();
