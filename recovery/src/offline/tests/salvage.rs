@@ -347,7 +347,7 @@ fn compaction_that_was_refused_for_a_future_revision_does_not_excuse_damage() {
     let mut member = member_with_an_overwrite().checkpoint_twice(5);
     member.write(&Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"absent", b""), prev_kv: false }));
     let future = Compact { revision: member.revision().0 + 1, physical: false };
-    member.write_denied(ROOT, &Write::Compact(future));
+    member.write_denied("root", &Write::Compact(future));
     let mut disk = member.disk;
     flip_history(&mut disk, 1);
     assert!(repair(disk, true).is_none(), "the history is still needed");
