@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use engine::auth::{Access, AuthRequest, Permission, Principal, ROOT};
 use engine::mvcc::RowKey;
 use engine::mvcc::index::Table;
-use engine::request::{Compare, CompareResult, CompareTarget, Op as TxnOp, Txn};
+use engine::request::{
+    Alarm, AlarmAction, AlarmKind, Compare, CompareResult, CompareTarget, Op as TxnOp, Txn,
+};
 use engine::salvage::{LossReport, PLACEHOLDER};
 use engine::wire::KeyValue;
 use storage::disk::BLOCK_SIZE;
@@ -79,7 +81,11 @@ impl Member {
 
     /// Proposes `write` on behalf of `user`, and waits until it has failed.
     pub(super) fn write_denied(&mut self, user: &str, write: &Write<'_>) {
-        let principal = Principal::User(user, self.replica.auth().revision);
+        self.write_refused(Principal::User(user, self.replica.auth().revision), write);
+    }
+
+    /// Proposes a write that fails when it is applied.
+    fn write_refused(&mut self, principal: Principal<'_>, write: &Write<'_>) {
         self.replica.writes_mut().propose_as(self.now, CallId(1), principal, write, 1).unwrap();
         self.run_until(|replica| {
             std::iter::from_fn(|| replica.poll_event())
@@ -348,6 +354,20 @@ fn compaction_that_was_refused_for_a_future_revision_does_not_excuse_damage() {
     member.write(&Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"absent", b""), prev_kv: false }));
     let future = Compact { revision: member.revision().0 + 1, physical: false };
     member.write_denied("root", &Write::Compact(future));
+    let mut disk = member.disk;
+    flip_history(&mut disk, 1);
+    assert!(repair(disk, true).is_none(), "the history is still needed");
+}
+
+#[test]
+fn put_that_an_alarm_has_refused_does_not_make_a_compaction_valid() {
+    let mut member = member_with_an_overwrite();
+    let alarm = Alarm { action: AlarmAction::Activate, member: MemberId(1), kind: AlarmKind::NoSpace };
+    member.write(&Write::Alarm(alarm));
+    let mut member = member.checkpoint_twice(5);
+    member.write_refused(Principal::Anonymous, &Write::Put(Put { key: b"d", ..Put::default() }));
+    let future = Compact { revision: member.revision().0 + 1, physical: false };
+    member.write_refused(Principal::Anonymous, &Write::Compact(future));
     let mut disk = member.disk;
     flip_history(&mut disk, 1);
     assert!(repair(disk, true).is_none(), "the history is still needed");
