@@ -111,8 +111,8 @@ impl Raft {
             Payload::PreVoteReply { granted: false, .. } if self.has_active_leader() => return false,
             // This member lacks a committed entry, so no term would let it win. If the sender has diverged, its term
             // would only make this member depose the leader of the majority.
-            Payload::PreVoteReply { granted: false, commit_term, .. }
-                if commit_term > self.log.last_term() =>
+            Payload::PreVoteReply { granted: false, commit, commit_term }
+                if (commit_term, commit) > (self.log.last_term(), self.log.last_index()) =>
             {
                 return false;
             }

@@ -98,6 +98,21 @@ fn term_that_was_used_twice_is_found_where_it_begins() {
     }
 }
 
+fn term_after_a_rejected_pre_vote_is((commit, commit_term): (u64, u64), expected: u64) {
+    let mut raft = restarted(5, &[1, 2, 2, 2]);
+    let (commit, commit_term) = (LogIndex(commit), Term(commit_term));
+    step(&mut raft, 2, 3, Payload::PreVoteReply { granted: false, commit, commit_term });
+    assert_eq!(raft.term(), Term(expected));
+}
+
+cases! {
+    term_after_a_rejected_pre_vote_is {
+        raised_by_a_member_that_has_committed_no_more: ((4, 2), 3);
+        kept_without_a_committed_entry_of_the_same_term: ((5, 2), 2);
+        kept_without_a_committed_entry_of_a_later_term: ((4, 3), 2);
+    }
+}
+
 #[test]
 fn commit_index_is_confirmed_when_the_leader_has_reached_it() {
     let mut raft = restarted(3, &[1, 2, 2, 2]);
