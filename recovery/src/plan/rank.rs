@@ -1,7 +1,7 @@
 //! Chooses the source of a restore.
 //!
 //! The operator chooses the [founding](Founding) if there are several. Within it, each [`Rule`] in turn rejects the sources
-//! that another remaining source beats.
+//! that lose to a source that it keeps.
 
 use storage::seeded;
 
@@ -145,11 +145,21 @@ pub(super) fn newest_by<'a>(
     let mut remaining = sources.clone();
     let mut rejected = Vec::new();
     for &rule in rules {
-        let rivals = remaining.clone();
-        let loses = |source: &mut &Source| rivals.iter().any(|rival| rule.prefers(rival, source, &sources));
-        rejected.extend(remaining.extract_if(.., loses).map(|source| (source, rule)));
+        let loses_to = |rivals: &[&Source], source: &Source| {
+            rivals.iter().any(|rival| rule.prefers(rival, source, &sources))
+        };
+        // Not every rule is transitive, so a source that loses must not reject another one. Otherwise the winner could be
+        // older than a source that it does not beat.
+        loop {
+            let mut winners = remaining.clone();
+            winners.retain(|source| !loses_to(&remaining, source));
+            let losers: Vec<_> = remaining.extract_if(.., |source| loses_to(&winners, source)).collect();
+            if losers.is_empty() {
+                break;
+            }
+            rejected.extend(losers.into_iter().map(|source| (source, rule)));
+        }
     }
-    // No rule prefers sources to each other in a circle, so each rule leaves at least one.
     let (first, equal) = remaining.split_first().expect("a founding has a source");
     rejected.extend(equal.iter().map(|source| (*source, Rule::Equal)));
     (first, rejected)

@@ -194,6 +194,11 @@ fn ranking_cases() -> Vec<(&'static str, Vec<Source>, &'static [Rule])> {
             &[LowerRevision],
         ),
         (
+            "not cut off: only a doubtful source is in between",
+            vec![member("m1", 2, 70, 60).confirmed(50), without_wal("m2", 56).confirmed(42), backup(43)],
+            &[Unconfirmed, LowerRevision],
+        ),
+        (
             "not cut off: the snapshot is from the same log",
             vec![member("m1", 2, 60, 51).confirmed(11), file(30).at(2, 39)],
             &[OlderLog],
