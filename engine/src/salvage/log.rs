@@ -14,7 +14,7 @@ use super::history::{Version, content_checksum};
 use crate::auth::{Auth, AuthRequest, Principal};
 use crate::checkpoint_meta;
 use crate::command::{self, Command};
-use crate::request::{AlarmAction, Compare, DeleteRange, KeyRange, Op, Put, Txn, Write};
+use crate::request::{AlarmAction, AlarmKind, Compare, DeleteRange, KeyRange, Op, Put, Txn, Write};
 use crate::types::{LeaseId, Revision};
 
 /// The number of entries that are compared with the history to confirm one position in the WAL.
@@ -112,14 +112,24 @@ impl LogRemains {
         is_unique
     }
 
-    /// Returns the highest revision at which an entry compacts the store, which has `revision` and `auth`
-    /// before the first entry. The search ends at an entry that could make an earlier compaction matter or a
+    /// Returns the highest revision at which an entry compacts the store, which has `revision`, `auth` and
+    /// `alarms` before the first entry. The search ends at an entry that could make an earlier compaction matter or a
     /// later one fail. Only the entries that certainly create a revision are counted, because the WAL also holds
     /// compactions that were refused for a future revision.
-    pub(super) fn compaction(&self, mut revision: Revision, auth: &Auth) -> Option<Revision> {
+    pub(super) fn compaction(
+        &self,
+        mut revision: Revision,
+        auth: &Auth,
+        alarms: &[AlarmKind],
+    ) -> Option<Revision> {
+        // This alarm rejects the compactions themselves.
+        if alarms.contains(&AlarmKind::Corrupt) {
+            return None;
+        }
+        let accepts_every_put = alarms.is_empty() && !auth.enabled;
         let mut highest = None;
         for entry in self.effects().take_while(|entry| !entry.affects_compaction) {
-            revision.0 += i64::from(entry.is_unconditional_put);
+            revision.0 += i64::from(entry.is_unconditional_put && accepts_every_put);
             let succeeds = |(at, principal): &(Revision, Principal<'_>)| {
                 *at <= revision && auth.check_admin(*principal).is_ok()
             };

@@ -199,10 +199,10 @@ impl Salvage {
         let auth = Auth::from_rows(
             auth_rows.filter_map(|(_, key, value)| auth::record::parse_row(key, value)).collect(),
         );
-        // During an alarm, even an unconditional put fails and creates no revision.
-        let has_alarm = self.rows.iter().any(|(table, ..)| *table == Table::Alarm);
-        let compaction =
-            log.compaction(state.revision, &auth).filter(|at| !has_alarm || *at <= state.revision);
+        let alarm_rows = self.rows.iter().filter(|(table, ..)| *table == Table::Alarm);
+        let alarms: Vec<_> =
+            alarm_rows.filter_map(|(_, key, _)| store::parse_alarm_row(key)).map(|(_, kind)| kind).collect();
+        let compaction = log.compaction(state.revision, &auth, &alarms);
         let is_history_needed = loss.compacted.is_some() && compaction < Some(*required_compaction);
         let other_loss = LossReport { lost_revisions: Vec::new(), compacted: None, ..loss.clone() };
         log.is_complete && !is_history_needed && other_loss == LossReport::default()

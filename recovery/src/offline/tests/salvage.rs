@@ -360,17 +360,19 @@ fn compaction_that_was_refused_for_a_future_revision_does_not_excuse_damage() {
 }
 
 #[test]
-fn put_that_an_alarm_has_refused_does_not_make_a_compaction_valid() {
-    let mut member = member_with_an_overwrite();
-    let alarm = Alarm { action: AlarmAction::Activate, member: MemberId(1), kind: AlarmKind::NoSpace };
-    member.write(&Write::Alarm(alarm));
-    let mut member = member.checkpoint_twice(5);
-    member.write_refused(Principal::Anonymous, &Write::Put(Put { key: b"d", ..Put::default() }));
-    let future = Compact { revision: member.revision().0 + 1, physical: false };
-    member.write_refused(Principal::Anonymous, &Write::Compact(future));
-    let mut disk = member.disk;
-    flip_history(&mut disk, 1);
-    assert!(repair(disk, true).is_none(), "the history is still needed");
+fn writes_that_an_alarm_has_refused_do_not_excuse_damage() {
+    // NOSPACE refuses only the put, so the compaction fails if it names the revision of that put.
+    for (kind, revisions_ahead) in [(AlarmKind::NoSpace, 1), (AlarmKind::Corrupt, 0)] {
+        let mut member = member_with_an_overwrite();
+        member.write(&Write::Alarm(Alarm { action: AlarmAction::Activate, member: MemberId(1), kind }));
+        let mut member = member.checkpoint_twice(5);
+        member.write_refused(Principal::Anonymous, &Write::Put(Put { key: b"d", ..Put::default() }));
+        let compact = Compact { revision: member.revision().0 + revisions_ahead, physical: false };
+        member.write_refused(Principal::Anonymous, &Write::Compact(compact));
+        let mut disk = member.disk;
+        flip_history(&mut disk, 1);
+        assert!(repair(disk, true).is_none(), "the history is still needed after {kind:?}");
+    }
 }
 
 #[test]
