@@ -230,8 +230,8 @@ impl Replica {
                 Event::Applied { call: Internal(InternalCall::Detached), .. } => {}
                 Event::Resume { call: Internal(InternalCall::Verification) } => self.integrity.on_read(true),
                 Event::Failed { call: Internal(InternalCall::Verification), error } => {
-                    // The verification can ask the new leader at once. After other errors, it waits for a tick.
-                    *needs_iteration |= error == ApiError::LeaderChanged;
+                    // The verification asks again at once, unless that read would be refused without any wait.
+                    *needs_iteration |= !matches!(error, ApiError::Stopped | ApiError::Repairing);
                     self.integrity.on_read(false)
                 }
                 Event::Resume { call: Internal(InternalCall::Quota) } => self.space.on_read(true),

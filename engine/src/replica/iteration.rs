@@ -413,6 +413,8 @@ impl Replica {
         if !snapshot_receiver.on_offered_to_raft(outbox) {
             self.membership.set_conf_index(conf_index);
         }
+        // The snapshot may be the first message of its leader.
+        self.track_leadership(now);
         Ok(())
     }
 }
