@@ -15,6 +15,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use net::pb::etcdserverpb::request_op::Request;
@@ -41,7 +42,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of attempts to withdraw a key, apart from those that wait out an outage. Together they last at least
 /// two minutes.
-const ATTEMPTS_MAX: u32 = 128;
+const ATTEMPTS_MAX: u32 = 256;
 
 /// Maximum memory of the withdrawals on one member that wait out an outage, however long it is, in bytes. That is
 /// enough for about 4,000. The attempts of further ones count towards [`ATTEMPTS_MAX`].
@@ -235,13 +236,20 @@ impl<'a, H: Host> Contender<'a, H> {
                 host.fail(error.contender_status());
             } else if failure.is_temporary() {
                 host.fail(error.contender_status());
-                host.sleep(delay).await;
+                host.sleep(self.with_jitter(delay, attempts)).await;
                 delay = RETRY_DELAY_MAX.min(2 * delay);
             } else {
                 break;
             }
         }
         waiting_bytes.update(|bytes| bytes - reserved_bytes);
+    }
+
+    /// Returns between half and all of `delay`, depending on the key and on `attempt`. Withdrawals that the memory limit
+    /// has ended together would otherwise exceed it together again.
+    fn with_jitter(&self, delay: Duration, attempt: u32) -> Duration {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((&self.key, attempt));
+        delay.mul_f64(0.5 + 0.5 * (hash as f64 / u64::MAX as f64))
     }
 
     async fn try_withdraw(&self, session: &Session<'_, H>) -> Result<(), ConcurrencyError> {
