@@ -1,7 +1,7 @@
 //! Chooses the source of a restore.
 //!
 //! The operator chooses the [founding](Founding) if there are several. Within it, each [`Rule`] in turn rejects the sources
-//! that lose to a source that it keeps.
+//! that another remaining source beats.
 
 use storage::seeded;
 
@@ -148,18 +148,20 @@ pub(super) fn newest_by<'a>(
         let loses_to = |rivals: &[&Source], source: &Source| {
             rivals.iter().any(|rival| rule.prefers(rival, source, &sources))
         };
-        // Not every rule is transitive, so a source that loses must not reject another one. Otherwise the winner could be
-        // older than a source that it does not beat.
         loop {
-            let mut winners = remaining.clone();
-            winners.retain(|source| !loses_to(&remaining, source));
-            let losers: Vec<_> = remaining.extract_if(.., |source| loses_to(&winners, source)).collect();
+            let mut rivals = remaining.clone();
+            if rule == Rule::Unconfirmed {
+                // A source that may have been cut off itself does not show how far the cluster has gone on.
+                rivals.retain(|rival| !loses_to(&remaining, rival));
+            }
+            let losers: Vec<_> = remaining.extract_if(.., |source| loses_to(&rivals, source)).collect();
             if losers.is_empty() {
                 break;
             }
             rejected.extend(losers.into_iter().map(|source| (source, rule)));
         }
     }
+    // No rule prefers sources to each other in a circle, so each rule leaves at least one.
     let (first, equal) = remaining.split_first().expect("a founding has a source");
     rejected.extend(equal.iter().map(|source| (*source, Rule::Equal)));
     (first, rejected)
