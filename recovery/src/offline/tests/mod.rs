@@ -66,8 +66,13 @@ impl Member {
         let replica = open::open(config(), &mut disk, None, nonce << 40, now).unwrap().replica;
         let mut member = Member { replica, disk, now };
         member.run_until(|replica| replica.raft().is_leader());
-        // This request changes nothing. Once it has been applied, so have all earlier entries.
-        member.write(&Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"none", b""), prev_kv: false }));
+        // This request changes nothing, and an alarm may reject it. Once it has been applied, so have all earlier entries.
+        let delete = Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"none", b""), prev_kv: false });
+        member.replica.writes_mut().propose(member.now, CallId(1), &delete, 1).unwrap();
+        member.run_until(|replica| {
+            std::iter::from_fn(|| replica.poll_event())
+                .any(|event| matches!(event, Event::Applied { call: CallId(1), .. }))
+        });
         member
     }
 
