@@ -11,3 +11,8 @@ fn fairness_run_passes_and_is_deterministic() {
 fn writer_run_passes_and_is_deterministic() {
     seeds::check_deterministic(3, fairness::writers::run).unwrap();
 }
+
+#[test]
+fn withdrawals_that_exceed_the_memory_limit_together_all_finish() {
+    fairness::run(30_015_000_003).unwrap();
+}

@@ -132,3 +132,8 @@ fn member_that_stopped_first_needs_no_snapshot_after_a_restart_of_the_cluster() 
         assert_eq!(world.leader_replica().stats().catch_up.failed_reads, 0);
     }
 }
+
+#[test]
+fn reads_continue_at_once_if_the_first_message_of_a_leader_is_a_snapshot() {
+    cluster::run(30_013_000_000).unwrap();
+}

@@ -107,3 +107,19 @@ fn late_members_do_not_pass_on_a_diverged_term() {
 fn diverged_member_keeps_its_data_if_it_has_appended_an_entry_of_the_majority() {
     old_copies::run(20_902_000_216, &mut Trace::default()).unwrap();
 }
+
+/// In this seed, the late member that rejects the pre-vote has committed more entries of the same term.
+#[test]
+fn late_members_do_not_pass_on_a_term_if_their_commits_differ_only_in_the_index() {
+    old_copies::run(30_015_000_315, &mut Trace::default()).unwrap();
+}
+
+#[test]
+fn member_with_a_damaged_wal_does_not_make_an_intact_one_look_cut_off() {
+    operator::run(30_015_000_641).unwrap();
+}
+
+#[test]
+fn later_log_rules_out_an_export_even_if_it_loses_to_a_damaged_member() {
+    operator::run(30_017_000_511).unwrap();
+}

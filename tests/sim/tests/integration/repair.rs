@@ -363,3 +363,8 @@ fn quarantined_member_holds_no_committed_entries_in_memory() {
     world.inspect_all().unwrap();
     assert_eq!(repairs(&world), 1);
 }
+
+#[test]
+fn verification_reads_again_at_once_after_a_timeout() {
+    cluster::run_with_disk_faults(30_015_000_078).unwrap();
+}
