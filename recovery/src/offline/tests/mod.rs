@@ -11,6 +11,8 @@ use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use engine::auth::Principal;
+use engine::error::ApiError;
 use engine::mvcc::hash::HashTask;
 use engine::mvcc::range::Progress;
 use engine::replica::{CallId, Config, Event, Replica, open};
@@ -68,11 +70,8 @@ impl Member {
         member.run_until(|replica| replica.raft().is_leader());
         // This request changes nothing, and an alarm may reject it. Once it has been applied, so have all earlier entries.
         let delete = Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"none", b""), prev_kv: false });
-        member.replica.writes_mut().propose(member.now, CallId(1), &delete, 1).unwrap();
-        member.run_until(|replica| {
-            std::iter::from_fn(|| replica.poll_event())
-                .any(|event| matches!(event, Event::Applied { call: CallId(1), .. }))
-        });
+        let result = member.apply(Principal::Member, &delete);
+        assert!(matches!(result, Ok(()) | Err(ApiError::Corrupt)), "{result:?}");
         member
     }
 
@@ -96,12 +95,22 @@ impl Member {
         panic!("the replica did not reach the expected state")
     }
 
-    fn write(&mut self, write: &Write<'_>) {
-        self.replica.writes_mut().propose(self.now, CallId(1), write, 1).unwrap();
+    /// Proposes `write` on behalf of `principal`, and returns the result of applying it.
+    fn apply(&mut self, principal: Principal<'_>, write: &Write<'_>) -> Result<(), ApiError> {
+        self.replica.writes_mut().propose_as(self.now, CallId(1), principal, write, 1).unwrap();
+        let mut outcome = None;
         self.run_until(|replica| {
-            std::iter::from_fn(|| replica.poll_event())
-                .any(|event| matches!(event, Event::Applied { call: CallId(1), result: Ok(_), .. }))
+            outcome = std::iter::from_fn(|| replica.poll_event()).find_map(|event| match event {
+                Event::Applied { call: CallId(1), result, .. } => Some(result.map(drop)),
+                _ => None,
+            });
+            outcome.is_some()
         });
+        outcome.expect("the write has been applied")
+    }
+
+    fn write(&mut self, write: &Write<'_>) {
+        self.apply(Principal::Member, write).unwrap();
     }
 
     /// Overwrites and deletes a few keys, some of which have a lease or a long name.

@@ -81,16 +81,7 @@ impl Member {
 
     /// Proposes `write` on behalf of `user`, and waits until it has failed.
     pub(super) fn write_denied(&mut self, user: &str, write: &Write<'_>) {
-        self.write_refused(Principal::User(user, self.replica.auth().revision), write);
-    }
-
-    /// Proposes a write that fails when it is applied.
-    fn write_refused(&mut self, principal: Principal<'_>, write: &Write<'_>) {
-        self.replica.writes_mut().propose_as(self.now, CallId(1), principal, write, 1).unwrap();
-        self.run_until(|replica| {
-            std::iter::from_fn(|| replica.poll_event())
-                .any(|event| matches!(event, Event::Applied { call: CallId(1), result: Err(_), .. }))
-        });
+        self.apply(Principal::User(user, self.replica.auth().revision), write).unwrap_err();
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -366,9 +357,9 @@ fn writes_that_an_alarm_has_refused_do_not_excuse_damage() {
         let mut member = member_with_an_overwrite();
         member.write(&Write::Alarm(Alarm { action: AlarmAction::Activate, member: MemberId(1), kind }));
         let mut member = member.checkpoint_twice(5);
-        member.write_refused(Principal::Anonymous, &Write::Put(Put { key: b"d", ..Put::default() }));
+        member.apply(Principal::Anonymous, &Write::Put(Put { key: b"d", ..Put::default() })).unwrap_err();
         let compact = Compact { revision: member.revision().0 + revisions_ahead, physical: false };
-        member.write_refused(Principal::Anonymous, &Write::Compact(compact));
+        member.apply(Principal::Anonymous, &Write::Compact(compact)).unwrap_err();
         let mut disk = member.disk;
         flip_history(&mut disk, 1);
         assert!(repair(disk, true).is_none(), "the history is still needed after {kind:?}");
