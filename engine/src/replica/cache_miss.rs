@@ -44,7 +44,7 @@ pub(super) struct CacheLoader {
     /// Calls that wait for the history, by the part that they need. If a thousand calls wait for a thousand
     /// different records, each completed load must not retry all of them.
     history_waiters: BTreeMap<LoadRequest, Vec<Caller>>,
-    /// The number of loads that have completed.
+    /// The number of loads that the disk has completed.
     completed_count: u64,
 }
 
@@ -119,21 +119,22 @@ impl CacheLoader {
 
     /// Resumes every call that waits for an index page.
     pub(super) fn resume_page_waiters(&mut self, events: &mut EventQueue) {
-        self.completed_count += 1;
         events.extend(self.page_waiters.drain(..).map(|call| Event::Resume { call }));
     }
 
     /// Resumes the calls that wait for `part` of the history.
     pub(super) fn resume_history_waiters(&mut self, part: LoadRequest, events: &mut EventQueue) {
-        self.completed_count += 1;
         let calls = self.history_waiters.remove(&part).unwrap_or_default();
         events.extend(calls.into_iter().map(|call| Event::Resume { call }));
     }
 
-    /// Returns a number that grows with each completed load, or `None` if no call waits for one.
-    pub(super) fn progress(&self) -> Option<u64> {
-        let is_pending = !self.page_waiters.is_empty() || !self.history_waiters.is_empty();
-        is_pending.then_some(self.completed_count)
+    /// Returns a number that grows with each load that the disk completes, or `None` if no call waits for the disk.
+    ///
+    /// A load whose data turns out to be in memory says nothing about the disk. It therefore counts neither as progress,
+    /// which would hide a read that hangs, nor as a wait.
+    pub(super) fn progress(&self, store: &WritableStore) -> Option<u64> {
+        let waits_for_history = !self.history_waiters.is_empty() && store.history().has_reads_in_flight();
+        (waits_for_history || !self.page_waiters.is_empty()).then_some(self.completed_count)
     }
 
     /// Returns whether a requested load of pages or history has not been handed to the driver yet.
@@ -151,6 +152,18 @@ impl CacheLoader {
         self.pages.poll_preload(store.pages_mut()).map(load_work)
     }
 
+    /// Handles the completion of a disk operation of the history, and returns the part that it has loaded, if any.
+    pub(super) fn on_history_completed(
+        &mut self,
+        store: &mut WritableStore,
+        token: Token,
+        outcome: Outcome,
+    ) -> Result<Option<LoadRequest>, Fatal> {
+        let part = store.history_mut().on_completed(token, outcome).map_err(Fatal::History)?;
+        self.completed_count += u64::from(part.is_some());
+        Ok(part)
+    }
+
     /// Handles the completion of a read of index pages.
     pub(super) fn on_pages_read(
         &mut self,
@@ -159,6 +172,7 @@ impl CacheLoader {
         outcome: Outcome,
     ) -> Result<(), Fatal> {
         self.pages.on_completed(store.pages_mut(), token, outcome).map_err(Fatal::Index)?;
+        self.completed_count += 1;
         Ok(())
     }
 
@@ -169,6 +183,7 @@ impl CacheLoader {
         done: pager::Populated,
     ) -> Result<(), Fatal> {
         self.pages.on_populated(store.pages_mut(), done).map_err(Fatal::Index)?;
+        self.completed_count += 1;
         Ok(())
     }
 }
@@ -183,7 +198,7 @@ fn load_work(load: pager::Load) -> Work {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::{client, take_outcomes};
+    use crate::replica::tests::fixtures::{client, empty_store, take_outcomes};
     use crate::types::Seq;
 
     #[test]
@@ -208,5 +223,17 @@ mod tests {
         check(None, &[5]);
         check(Some(LoadRequest::Table(Seq(0))), &[4]);
         check(Some(LoadRequest::Record(Seq(1))), &[1, 3]);
+    }
+
+    #[test]
+    fn load_that_needs_no_disk_is_neither_a_wait_nor_progress() {
+        let (mut loader, mut events) = (CacheLoader::new(pager::Loader::new()), EventQueue::new());
+        let (store, part) = (empty_store(), LoadRequest::Record(Seq(0)));
+        loader.resume_after(LoadState::LoadingHistory(part), client(0), &mut events);
+        assert_eq!(loader.progress(&store), None);
+        loader.resume_after(LoadState::LoadingPage, client(1), &mut events);
+        assert_eq!(loader.progress(&store), Some(0));
+        loader.resume_history_waiters(part, &mut events);
+        assert_eq!(loader.progress(&store), Some(0));
     }
 }

@@ -116,9 +116,7 @@ impl Replica {
             }
             Owner::WalReader => self.wal_reader.on_disk(token, outcome, raft),
             Owner::History => {
-                if let Some(part) =
-                    store.history_mut().on_completed(token, outcome).map_err(Fatal::History)?
-                {
+                if let Some(part) = loader.on_history_completed(store, token, outcome)? {
                     self.on_loaded(Some(part));
                 }
             }

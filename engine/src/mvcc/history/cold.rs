@@ -283,6 +283,11 @@ impl ColdRecords {
         self.pending.remove(&request);
     }
 
+    /// Returns whether any read is in flight.
+    pub(crate) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
     /// Returns whether a read of this segment is in flight.
     pub(crate) fn is_reading(&self, segment: u64) -> bool {
         self.in_flight.values().any(|load| load.location.0 == segment)

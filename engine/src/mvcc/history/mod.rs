@@ -557,6 +557,11 @@ impl History {
         self.records.cold.has_next()
     }
 
+    /// Returns whether a load has been handed to the disk and has not completed.
+    pub(crate) fn has_reads_in_flight(&self) -> bool {
+        self.records.cold.has_in_flight()
+    }
+
     /// Returns the load requests that were resolved without a disk read since the last call. Their waiters
     /// should retry.
     pub fn take_skipped_loads(&mut self) -> Vec<LoadRequest> {

@@ -364,7 +364,7 @@ impl Health {
             wal_pending: log.durable().0..log.position().0,
             history: (is_active && shared.exceeds_unwritten_limit()).then_some(self.history_write_count),
             apply: applies.progress().filter(|_| is_active && !shared.is_history_behind()),
-            loads: loader.progress().filter(|_| is_active),
+            loads: loader.progress(&shared.store).filter(|_| is_active),
             wal_reads: wal_reader.progress().filter(|_| is_active),
             // A member that holds back its input has a reason of its own, which the stages above measure.
             receive: (is_active && is_behind && !shared.needs_backpressure())

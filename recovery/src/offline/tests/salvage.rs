@@ -92,6 +92,18 @@ impl Member {
         self.write(&Write::Compact(Compact { revision: self.revision().0, physical: false }));
     }
 
+    /// Enables authentication, with root as the only user.
+    fn enable_auth(&mut self) {
+        for request in [
+            AuthRequest::UserAdd(ROOT, b"hash", false),
+            AuthRequest::RoleAdd(ROOT),
+            AuthRequest::UserGrantRole(ROOT, ROOT),
+            AuthRequest::Enable,
+        ] {
+            self.write(&Write::Auth(request));
+        }
+    }
+
     /// Writes puts, deletes, and transactions that compare the revision of their key, as Kubernetes does.
     fn write_mix(&mut self, numbers: Range<usize>, key_count: usize) {
         for n in numbers {
@@ -133,14 +145,7 @@ pub(super) fn restored_member() -> Member {
 /// Returns the disk of a killed member with overwrites, deletes, a lease and authentication.
 fn busy_member(is_compacted: bool) -> MemDisk {
     let mut member = restored_member();
-    for request in [
-        AuthRequest::UserAdd(ROOT, b"hash", false),
-        AuthRequest::RoleAdd(ROOT),
-        AuthRequest::UserGrantRole(ROOT, ROOT),
-        AuthRequest::Enable,
-    ] {
-        member.write(&Write::Auth(request));
-    }
+    member.enable_auth();
     member.write_mix(0..61, 61);
     member.write_mix(61..120, 13);
     if is_compacted {
@@ -364,6 +369,19 @@ fn writes_that_an_alarm_has_refused_do_not_excuse_damage() {
         flip_history(&mut disk, 1);
         assert!(repair(disk, true).is_none(), "the history is still needed after {kind:?}");
     }
+}
+
+#[test]
+fn put_that_authentication_has_refused_does_not_excuse_damage() {
+    let mut member = member_with_an_overwrite();
+    member.enable_auth();
+    let mut member = member.checkpoint_twice(5);
+    member.apply(Principal::Anonymous, &Write::Put(Put { key: b"d", ..Put::default() })).unwrap_err();
+    let compact = Compact { revision: member.revision().0 + 1, physical: false };
+    member.apply(Principal::Member, &Write::Compact(compact)).unwrap_err();
+    let mut disk = member.disk;
+    flip_history(&mut disk, 1);
+    assert!(repair(disk, true).is_none(), "the history is still needed");
 }
 
 #[test]

@@ -23,6 +23,11 @@ fn leader_is_stuck_if_its_read_for_a_lagging_follower_hangs() {
 }
 
 #[test]
+fn load_from_memory_does_not_hide_a_hung_read() {
+    liveness::run(30_025_000_305).unwrap();
+}
+
+#[test]
 fn member_with_a_hung_read_keeps_shedding_while_it_installs_a_snapshot() {
     liveness::run(7_001_382).unwrap();
 }
