@@ -4,13 +4,13 @@
 #   run.sh SERVER
 #
 # The previous release is the highest tag vX.Y.Z that is not above the version in Cargo.toml, and is not the current
-# commit. If there is none, it is version 0.2.0, which has no tag. The test needs Go.
+# commit. If there is none, it is version 0.3.0, which has no tag. The test needs Go.
 set -euo pipefail
 server=$(realpath "${1:?usage: run.sh SERVER}")
 cd "$(dirname "$0")/../.."
 
-# This commit is version 0.2.0.
-untagged_release=5947010a587f1f1c6e8be58d0ea3cb9bffc05ba0
+# This commit is version 0.3.0.
+untagged_release=f834f8e8bab2bd682e8a42b2fe042b2197e515d2
 current=v$(sed -n 's/^version = "\([0-9.]*\).*/\1/p' Cargo.toml)
 tags=$(git tag --list --no-contains HEAD | sed -n '/^v[0-9]*\.[0-9]*\.[0-9]*$/p')
 previous=$(printf '%s\n' $tags "$current.end" | sort --version-sort | sed '/\.end$/,$d' | tail -n 1)
@@ -19,7 +19,7 @@ if ! commit=$(git rev-parse --quiet --verify "${previous:-$untagged_release}^{co
   echo "run.sh: this clone lacks the previous release. Run \`git fetch --tags --unshallow\`." >&2
   exit 1
 fi
-echo "run.sh: upgrading from ${previous:-0.2.0}, which is commit ${commit:0:8}"
+echo "run.sh: upgrading from ${previous:-0.3.0}, which is commit ${commit:0:8}"
 
 dir=$PWD/target/previous
 old=$dir/kontiki-$commit
