@@ -12,6 +12,7 @@
 //! | [`deletion`] | Deletes a durable file, given evidence that a better copy exists. |
 //! | [`field`] | Reads the integer fields of on-disk formats. |
 //! | [`sched`] | Divides the time of an event loop among requests and background work. |
+//! | [`shell`] | Quotes the words of the commands that messages advise. |
 //! | [`seeded`](mod@seeded) | Lists the deliberate bugs that test the simulator. |
 //!
 //! The WAL and the pager are sans-IO state machines. They return a [`disk::Op`] for each read or write that
@@ -35,4 +36,5 @@ pub mod field;
 pub mod pager;
 pub mod sched;
 pub mod seeded;
+pub mod shell;
 pub mod wal;
