@@ -1,5 +1,7 @@
 //! Removes a chain at the request of the operator, given evidence that nothing writes it and that a backup remains.
 
+use storage::shell;
+
 use crate::ReportProgress;
 use crate::catalog::{Chain, SegmentName, SnapshotName, removal_path};
 use crate::deletion::Evidence;
@@ -64,7 +66,7 @@ impl<'a> Removal<'a> {
                 text += &format!(
                     "\nThe store may have been emptied or replaced between them, so the data may exist nowhere else. To \
                      keep its last state, first run `kontiki backup restore --from {} --chain {} --snapshot-file NEW_FILE`.",
-                    self.target.url(),
+                    shell::word(self.target.url()),
                     self.chain.number
                 );
             }

@@ -7,8 +7,9 @@ use clap::Args;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use storage::shell;
 
-use crate::output::{Progress, shell_path};
+use crate::output::Progress;
 
 /// The flags with which a command reads an encrypted backup. The command must have the flag `--from`.
 #[derive(Debug, Args)]
@@ -26,7 +27,7 @@ impl IdentityArgs {
 
     /// Returns these flags for a command that a message advises, each after a space.
     pub(crate) fn flags(&self) -> String {
-        let flag = |path: &PathBuf| format!(" --identity {}", shell_path(path));
+        let flag = |path: &PathBuf| format!(" --identity {}", shell::path(path));
         self.identity.iter().map(flag).collect()
     }
 }

@@ -6,7 +6,6 @@
 //! through [`printable`], which also keeps it on one line. The functions that print escape whatever is left.
 
 use std::io::{self, IsTerminal, Write};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
@@ -86,22 +85,6 @@ pub(crate) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Formats `text` as one argument of a command that the operator copies into a shell.
-pub(crate) fn shell_word(text: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"%+,-./:=@_".contains(byte);
-    if !text.is_empty() && text.iter().all(is_plain) {
-        return text.escape_ascii().to_string();
-    }
-    // Within `$'...'`, a shell understands all escapes that Rust uses for bytes.
-    let escaped = text.escape_ascii().to_string();
-    if escaped.as_bytes() == text { format!("'{escaped}'") } else { format!("$'{escaped}'") }
-}
-
-/// Formats `path` as [`shell_word`] does.
-pub(crate) fn shell_path(path: &Path) -> String {
-    shell_word(path.as_os_str().as_encoded_bytes())
-}
-
 /// Shows the progress of a long operation: as a bar on a terminal, and otherwise as an occasional line.
 pub(crate) struct Progress {
     label: String,
@@ -153,15 +136,6 @@ impl Drop for Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn words_for_a_shell_are_quoted_only_if_necessary() {
-        for (text, expected) in
-            [(&b"/a/b.c"[..], "/a/b.c"), (b"", "''"), (b"a $b", "'a $b'"), (b"it's\n\xff", r"$'it\'s\n\xff'")]
-        {
-            assert_eq!(shell_word(text), expected);
-        }
-    }
 
     #[test]
     fn numeric_columns_are_aligned_to_the_right() {

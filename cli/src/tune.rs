@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
+use storage::shell;
 use tuning::check;
 use tuning::disk::{self, Grade};
 use tuning::probe::direct;
@@ -83,7 +84,7 @@ fn status_without_findings(kernel_dirs: &[&str]) -> ExitCode {
 pub(crate) fn host_report(dir: &Path) -> (String, bool) {
     let findings = check::findings(nearest_existing(dir));
     let summary = match findings.len() {
-        0 => format!("Found no problems. To measure the disk, run `kontiki tune disk {}`.", dir.display()),
+        0 => format!("Found no problems. To measure the disk, run `kontiki tune disk {}`.", shell::path(dir)),
         1 => "Found 1 problem that increases latency.".to_owned(),
         count => format!("Found {count} problems that increase latency."),
     };

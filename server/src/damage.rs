@@ -16,20 +16,21 @@ use engine::quarantine;
 use engine::replica::Fatal;
 use storage::deletion::{self, Evidence};
 use storage::disk::{Disk, DiskError, FileName, Op};
+use storage::shell;
 
 use crate::telemetry::logging::Logger;
 
 /// Returns what the operator should do about damage in `data_dir` that keeps the member from starting. `wal_dir` is
 /// the value of `--wal-dir`.
 pub(crate) fn advice(data_dir: &Path, wal_dir: Option<&Path>) -> String {
-    let flag = wal_dir.map_or(String::new(), |dir| format!("--wal-dir {} ", dir.display()));
+    let flag = wal_dir.map_or(String::new(), |dir| format!("--wal-dir {} ", shell::path(dir)));
     format!(
         "The member cannot repair this damage. If it has peers with a quorum, move its files away, and start it with \
          --initial-cluster-state=existing and all members in --initial-cluster. Otherwise keep the files, and follow \
          \"Restore the cluster\" in the disaster recovery guide: `kontiki utl verify {flag}{0}` shows what is left, and \
          `kontiki utl snapshot export --accept-data-loss {flag}{0} rescued.db` saves it. `kontiki recover` restores \
          the newest of the members and your backups",
-        data_dir.display()
+        shell::path(data_dir)
     )
 }
 

@@ -60,6 +60,15 @@ fn start_on_a_terminal_prints_readable_lines() -> Result<()> {
 }
 
 #[test]
+fn greeting_escapes_control_characters() -> Result<()> {
+    let site = Site::new("terminal")?;
+    let flag = format!("'--data-dir={}'\"$(printf '\\033[2J')\"", site.data_dir().display());
+    let text = output_on_terminal(&site, &flag, &[READY, "\\u{1b}[2J"])?;
+    assert!(!text.contains("\u{1b}[2J"), "the path has reached the terminal unescaped: {text:?}");
+    Ok(())
+}
+
+#[test]
 fn error_on_a_terminal_is_readable() -> Result<()> {
     let text =
         output_on_terminal(&Site::new("terminal")?, "--election-timeout=1", &[" error: cannot start: "])?;

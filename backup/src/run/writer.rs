@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use net::status::BackupReport;
+use storage::shell;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -712,7 +713,7 @@ impl Writer<'_> {
         }
         let abandoned: Vec<&Chain> = timeline::abandoned(chains).collect();
         for chain in abandoned.iter().filter(|_| abandoned.len() as i64 > monitor.abandoned_chains.get()) {
-            let (number, url) = (chain.number, target.url());
+            let (number, url) = (chain.number, shell::word(target.url()));
             let message = format_args!(
                 "chain {number} is the last backup of a store that has been restored, emptied or replaced. If that \
                  was an accident, restore it with --chain {number}. It is kept until you run `kontiki backup remove \

@@ -12,12 +12,13 @@ use recovery::plan::{EarlierData, founding_name};
 use recovery::source::SourceSummary;
 use server::config::Config;
 use storage::deletion::{self, Evidence};
+use storage::shell;
 
 use super::error::{RecoverError, finding};
 use super::set_aside;
 use super::snapshot::recorded_hash;
 use crate::new_file::{NewFile, directory_of};
-use crate::output::{counted, shell_path};
+use crate::output::counted;
 use crate::utl::member::{DirArgs, StoppedMember};
 use crate::utl::{export, summary};
 
@@ -27,12 +28,12 @@ pub(super) fn members(config: &Config, out: &Path) -> Vec<EarlierData> {
     let describe_member = |data_dir: PathBuf| {
         let wal_dir = set_aside::find_wal(&data_dir, config.wal_dir.as_deref());
         let file = out.join(format!("{}.{}.db", file_stem(config), name_of(&data_dir)));
-        let file = shell_path(&file);
+        let file = shell::path(&file);
         // The export accepts an empty directory in place of a WAL that is lost.
-        let wal = wal_dir.as_deref().map_or("\"$(mktemp -d)\"".into(), shell_path);
+        let wal = wal_dir.as_deref().map_or("\"$(mktemp -d)\"".into(), shell::path);
         let advice = format!(
             "To make it a source, run:\n  kontiki utl snapshot export --accept-data-loss --wal-dir {wal} {} {file}\n{}",
-            shell_path(&data_dir),
+            shell::path(&data_dir),
             how_to_restore(&file)
         );
         let summary = match wal_dir {
@@ -49,7 +50,7 @@ pub(super) fn members(config: &Config, out: &Path) -> Vec<EarlierData> {
 /// Describes the exports that [`keep_export`] has kept beside `export`.
 pub(super) fn exports(export: &Path) -> Result<Vec<EarlierData>, RecoverError> {
     let describe_export =
-        |(_, path): (u32, PathBuf)| describe(&path, read_export(&path), &how_to_restore(&shell_path(&path)));
+        |(_, path): (u32, PathBuf)| describe(&path, read_export(&path), &how_to_restore(&shell::path(&path)));
     Ok(kept_exports(export)?.into_iter().map(describe_export).collect())
 }
 

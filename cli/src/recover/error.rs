@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use recovery::plan::PlanError;
 use recovery::snapshot_file::read;
 use server::datadir::{DataDirError, member_dir};
+use storage::shell;
 
 use super::set_aside::UNFINISHED;
 use super::settings::SettingsError;
 use crate::backup_source::FutureTime;
 use crate::confirm::NotConfirmed;
 use crate::new_file::NewFileError;
-use crate::output::shell_path;
 use crate::utl::export::ExportToolError;
 use crate::utl::restore::RestoreError;
 
@@ -42,7 +42,7 @@ pub(crate) enum RecoverError {
         "the WAL is missing, because {wal} is absent or empty, so nothing was changed. The settings may be wrong. Check \
          that they have the member's --wal-dir, and that this volume is mounted. Only if the WAL is lost, run this \
          command, and then repeat the restore:\n  mkdir {unfinished}",
-        unfinished = shell_path(&member.join(UNFINISHED))
+        unfinished = shell::path(member.join(UNFINISHED))
     )]
     WalMissing { wal: PathBuf, member: PathBuf },
     #[error(
@@ -109,7 +109,7 @@ pub(crate) enum RecoverError {
          restored cluster would lack any writes that only this member has. Otherwise run this command and repeat the \
          restore, which then sets the old files aside unread:\n  mkdir {unfinished}",
         cause = finding(.1),
-        unfinished = shell_path(&member_dir(.0).join(UNFINISHED))
+        unfinished = shell::path(member_dir(.0).join(UNFINISHED))
     )]
     UnknownRevision(PathBuf, ExportToolError),
     #[error(

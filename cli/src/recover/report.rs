@@ -5,6 +5,7 @@ use recovery::plan::{
     Choice, EarlierData, Founding, Limits, Membership, Rule, Unreadable, founding_name, newest,
 };
 use recovery::source::{Contents, Source};
+use storage::shell;
 
 use super::gather::Gathered;
 use crate::output::{counted, printable, table};
@@ -123,7 +124,8 @@ pub(super) fn recommendation(choice: &Choice<'_>, limits: Limits<'_>, received: 
         let other = newest(intact).0;
         lines.push(format!(
             "{name} may lack data. To restore the intact revision {} instead, add --source {}.",
-            other.contents.revision, other.name
+            other.contents.revision,
+            shell::word(&other.name)
         ));
     }
     if contents.damaged_keys > 0 && !choice.rejected.is_empty() {

@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use storage::shell;
+
 use super::plan::{Action, ExistingKeys, Options, Step, Wanted};
 use super::reading::Reading;
 use super::selection::Selection;
-use crate::output::{counted, shell_word};
+use crate::output::counted;
 
 /// The parts of what the operator wants that an undo does not bring back. Each is a paragraph with its remedy.
 #[derive(Clone, Debug, Default)]
@@ -163,7 +165,7 @@ fn describe_gap((first, last): (i64, i64)) -> String {
 /// name is new each time, because etcdctl would replace an earlier snapshot by one that lacks the history.
 pub(super) fn make_room(reading: &Reading) -> String {
     let file = format!("history-{}.db", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ"));
-    let endpoint = shell_word(reading.endpoint.to_string().as_bytes());
+    let endpoint = shell::word(reading.endpoint.to_string());
     let source = match (reading.is_copy, reading.point) {
         (false, _) => format!(" with --from {file}"),
         (true, None) => {

@@ -8,13 +8,14 @@ use std::collections::BTreeSet;
 
 use ::backup::{KeyState, SavedKey};
 use bytes::Bytes;
+use storage::shell;
 
 use super::advice::{Advice, Omissions};
 use super::plan::{ExistingKeys, Options, Wanted};
 use super::reading::Reading;
 use super::selection::Selection;
 use crate::kubernetes::{self, Metadata};
-use crate::output::{counted, printable, shell_word, table};
+use crate::output::{counted, printable, table};
 
 /// The largest distance in revisions between two deletions that count as parts of one mistake. `kubectl delete -f`
 /// deletes its objects within milliseconds of each other, but other clients write in between. Only backups have times.
@@ -53,8 +54,9 @@ pub(crate) enum NamespaceError {
     Several(String),
     #[error(
         "nothing was written, because the namespace {0} is gone or terminating, and the point before its deletion need \
-         not suit the other keys. Run the command with --kubernetes-namespace {0} alone, or choose the point for all \
-         keys with --to-revision"
+         not suit the other keys. Run the command with --kubernetes-namespace {word} alone, or choose the point for \
+         all keys with --to-revision",
+        word = shell::word(.0)
     )]
     NotAlone(String),
     #[error(transparent)]
@@ -88,7 +90,7 @@ pub(super) fn deletions(
     live: Option<&[u8]>,
 ) -> Result<Vec<NamespaceDeletion>, NamespaceError> {
     let key = selection.namespace_key(name);
-    let encrypted = || NamespaceError::Encrypted { name: name.to_owned(), key: shell_word(&key) };
+    let encrypted = || NamespaceError::Encrypted { name: name.to_owned(), key: shell::word(&key) };
     if live.is_some_and(kubernetes::is_encrypted) {
         return Err(encrypted());
     }

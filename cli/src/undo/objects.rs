@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ::backup::KeyState;
 use bytes::Bytes;
+use storage::shell;
 
 use super::advice::{Advice, Omissions};
 use super::cluster_history::Cluster;
@@ -16,7 +17,7 @@ use super::plan::{Action, Step};
 use super::reading::Reading;
 use crate::cluster::RequestError;
 use crate::kubernetes::{self, Container, Metadata};
-use crate::output::{counted, printable, shell_word};
+use crate::output::{counted, printable};
 
 const STOP_CONTROLLERS: &str = "Stop kube-controller-manager on every control plane node before the keys are written, \
     and start it again afterwards. It may otherwise delete the restored objects again. With kubeadm, move \
@@ -116,11 +117,11 @@ impl Check<'_> {
     /// Returns the flags that select `container` and its objects.
     fn flags(&self, container: &Container) -> String {
         match container {
-            Container::Namespace(name) => format!("--kubernetes-namespace {}", shell_word(name.as_bytes())),
+            Container::Namespace(name) => format!("--kubernetes-namespace {}", shell::word(name)),
             Container::Definition { group, resource } => format!(
                 "--exact-key {} --prefix {}",
-                shell_word(&container.key(self.root)),
-                shell_word(format!("{}{group}/{resource}/", self.root).as_bytes())
+                shell::word(container.key(self.root)),
+                shell::word(format!("{}{group}/{resource}/", self.root))
             ),
         }
     }
@@ -149,7 +150,7 @@ impl Check<'_> {
             }
         }
         commands.extend(common_points(objects).into_iter().map(|(point, keys)| {
-            let keys: String = keys.iter().map(|key| format!("--exact-key {} ", shell_word(key))).collect();
+            let keys: String = keys.iter().map(|key| format!("--exact-key {} ", shell::word(key))).collect();
             self.advice.command(format_args!("{keys}--to-revision {point}"))
         }));
         if !commands.is_empty() {
@@ -163,7 +164,7 @@ impl Check<'_> {
                  `kontiki history {} --from URL`, and give that backup or an older snapshot file with --from, and the \
                  revision with --to-revision.",
                 counted(unknown.len() as u64, "object"),
-                shell_word(first)
+                shell::word(first)
             ));
         }
     }

@@ -9,11 +9,12 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use client::Connection;
 use net::pb::etcdserverpb::RangeRequest;
 use net::pb::mvccpb::KeyValue;
+use storage::shell;
 
 use crate::cluster::CommandError;
 use crate::kubernetes::{self, Container, namespace_prefix};
 use crate::kv::{KeyRange, Pages};
-use crate::output::{Progress, shell_word};
+use crate::output::Progress;
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("selected").multiple(true))]
@@ -82,7 +83,7 @@ impl Selection {
     pub(super) fn kubernetes_root_flag(&self) -> String {
         match self.kubernetes_root() {
             kubernetes::ROOT => String::new(),
-            root => format!(" --kubernetes-prefix {}", shell_word(root.as_bytes())),
+            root => format!(" --kubernetes-prefix {}", shell::word(root)),
         }
     }
 
@@ -171,7 +172,7 @@ fn flags<'k>(
     exact: impl IntoIterator<Item = &'k Bytes>,
     namespaces: &[String],
 ) -> Vec<String> {
-    let flag = |name, value: &[u8]| format!("--{name} {}", shell_word(value));
+    let flag = |name, value: &[u8]| format!("--{name} {}", shell::word(value));
     (prefixes.iter().map(|prefix| flag("prefix", prefix)))
         .chain(exact.into_iter().map(|key| flag("exact-key", key)))
         .chain(namespaces.iter().map(|name| flag("kubernetes-namespace", name.as_bytes())))

@@ -10,6 +10,7 @@ use std::path::Path;
 use ::backup::{Error, Extract, ExtractError, KeyFilter, RestorePoint, SavedKeys, Target};
 use client::Client;
 use net::pb::etcdserverpb::ResponseHeader;
+use storage::shell;
 
 use super::cluster_history::Cluster;
 use super::error::UndoError;
@@ -19,7 +20,7 @@ use super::report::print;
 use super::selection::Selection;
 use crate::backup_source::{IdentityArgs, describe_choice, show_progress};
 use crate::kubernetes::is_terminating;
-use crate::output::{note, shell_path, shell_word};
+use crate::output::note;
 
 /// The place from which the earlier versions come.
 #[derive(Clone, Copy)]
@@ -43,11 +44,11 @@ impl<'a> Source<'a> {
             Source::Cluster => String::new(),
             Source::Snapshot { path, skip_hash_check } => {
                 let skip = if skip_hash_check { " --skip-hash-check" } else { "" };
-                format!(" --from {}{skip}", shell_path(path))
+                format!(" --from {}{skip}", shell::path(path))
             }
             Source::Backup { url, identities, chain } => {
                 let chain = chain.map_or(String::new(), |chain| format!(" --chain {chain}"));
-                format!(" --from {}{}{chain}", shell_word(url.as_bytes()), identities.flags())
+                format!(" --from {}{}{chain}", shell::word(url), identities.flags())
             }
         }
     }

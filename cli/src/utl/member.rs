@@ -10,6 +10,7 @@ use engine::progress::StageProgress;
 use engine::replica;
 use server::datadir::{DataDir, DataDirError, LOCK_WAIT};
 use storage::disk::file::FileDisk;
+use storage::shell;
 
 use crate::output::note;
 
@@ -30,9 +31,9 @@ impl fmt::Display for DirArgs {
     /// Formats the arguments for a suggested command.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(wal_dir) = &self.wal_dir {
-            write!(f, "--wal-dir {} ", wal_dir.display())?;
+            write!(f, "--wal-dir {} ", shell::path(wal_dir))?;
         }
-        write!(f, "{}", self.data_dir.display())
+        f.write_str(&shell::path(&self.data_dir))
     }
 }
 

@@ -19,6 +19,7 @@ use super::member::{DirArgs, StoppedMember, progress_printer};
 use super::summary;
 use super::{Outcome, ToolReport};
 use recovery::source::MemberExportError;
+use storage::shell;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VerifyError {
@@ -84,7 +85,7 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
             "Do not restore from this directory. To rejoin the old cluster, run:\n  mv -T {0} {0}.refounded\n\
              Then start the member with --initial-cluster-state=existing and all members in \
              --initial-cluster.",
-            dir.path().display()
+            shell::path(dir.path())
         )
     } else if server::datadir::is_kept_by_rollback(dir.path()) {
         format!(

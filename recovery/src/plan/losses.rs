@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use storage::shell;
+
 use super::findings::{EarlierData, Findings, Unreadable};
 use super::founding::{Founding, founding_name};
 use super::history::{majority_behind, may_differ};
@@ -110,7 +112,8 @@ impl fmt::Display for Loss<'_> {
                 f,
                 "Unknown: most members are behind {}. If they have been put back to older copies of their disks, any \
                  writes since then are lost. To keep those instead, add --source {}.",
-                chosen.name, newest.name
+                chosen.name,
+                shell::word(&newest.name)
             ),
         }
     }

@@ -3,6 +3,8 @@
 //! The summaries show the hosts that exist, with their current names and URLs. The data shows the other members. Such
 //! a member stays in the cluster unless the operator says that it is gone, because its host may only be down.
 
+use storage::shell;
+
 use crate::source::{Member, Source};
 
 /// The members of a restored cluster.
@@ -84,8 +86,9 @@ pub(super) fn select(
     members.sort_by(|first, second| first.name.cmp(&second.name));
     for absent in members.iter().filter(|member| without_summary.contains(&member.name)) {
         remarks.push(format!(
-            "{0} has no summary, but counts towards the majority. If it will not return, add --gone {0}.",
-            absent.name
+            "{} has no summary, but counts towards the majority. If it will not return, add --gone {}.",
+            absent.name,
+            shell::word(&absent.name)
         ));
     }
     Ok(Membership { members, without_summary, remarks })
@@ -100,8 +103,9 @@ fn describe_changes(old: &Member, new: &Member) -> Vec<String> {
     let name = &new.name;
     let mut changes = Vec::new();
     if old.is_learner {
+        let word = shell::word(name);
         changes
-            .push(format!("{name} was a learner, and becomes a voter. To leave it out, add --gone {name}."));
+            .push(format!("{name} was a learner, and becomes a voter. To leave it out, add --gone {word}."));
     }
     if !old.peer_urls.iter().all(|url| new.peer_urls.contains(url)) {
         changes

@@ -4,6 +4,7 @@
 //! that another remaining source beats.
 
 use storage::seeded;
+use storage::shell;
 
 use super::founding::Founding;
 use super::history::{complete_revision, last_entry};
@@ -51,9 +52,10 @@ pub enum RankError {
     NoSuchSource(String),
     /// The operator must choose between two sources, because they do not show whether they have the same writes.
     #[error(
-        "{damaged} has the later log but is damaged, and {intact} is intact at the same revision. Add --source {intact}, \
-         unless {intact} was cut off from the other members while clients wrote to it. In that case, add --source \
-         {damaged}"
+        "{damaged} has the later log but is damaged, and {intact} is intact at the same revision. Add --source {}, \
+         unless {intact} was cut off from the other members while clients wrote to it. In that case, add --source {}",
+        shell::word(.intact),
+        shell::word(.damaged)
     )]
     Undecided {
         /// The name of the source that the rules prefer.
@@ -64,8 +66,10 @@ pub enum RankError {
     /// The operator must choose between two histories, because the sources do not show which one was committed.
     #[error(
         "{copy} has the higher revision, but {later} has the later log. If the members have been put back to older \
-         copies of their disks since {copy} was saved, add --source {copy}. If {copy} is the export of a member that \
-         was cut off from the others while clients wrote to it, add --source {later}"
+         copies of their disks since {copy} was saved, add --source {}. If {copy} is the export of a member that \
+         was cut off from the others while clients wrote to it, add --source {}",
+        shell::word(.copy),
+        shell::word(.later)
     )]
     Forked {
         /// The name of the source that the rules prefer.
@@ -76,7 +80,7 @@ pub enum RankError {
 }
 
 fn flags(foundings: &[String]) -> String {
-    foundings.iter().map(|name| format!("--founding {name}")).collect::<Vec<_>>().join(" or ")
+    foundings.iter().map(|name| format!("--founding {}", shell::word(name))).collect::<Vec<_>>().join(" or ")
 }
 
 /// Chooses the newest source that `limits` allow.

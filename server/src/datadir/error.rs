@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use storage::shell;
+
 use super::identity::IdentityError;
 
 /// The advice for a lost identity file. Starting with an empty directory is not offered, because a single
@@ -94,7 +96,8 @@ pub enum DataDirError {
     #[error(
         "WAL directory {1} holds the WAL of a member, but {0} holds no member; to keep the data, mount or \
          move back that directory; to start without the data, set the WAL aside with \
-         `cd '{1}' && mkdir old-wal && mv *.walseg *.stamp old-wal`"
+         `cd {wal} && mkdir old-wal && mv *.walseg *.stamp old-wal`",
+        wal = shell::path(.1)
     )]
     LeftoverWal(PathBuf, PathBuf),
     /// The WAL directory in the second field was created with another member directory.
@@ -157,7 +160,8 @@ pub enum DataDirError {
         "data directory {0} belongs to a member, but its WAL was not found in {1}; mount the volume that \
          holds the WAL, or set --wal-dir to its directory, which is {0}/member/log after a restore \
          without --wal-dir. If the WAL is lost, create {1}, and see what is left with \
-         `kontiki utl verify {0}` and the server's --wal-dir"
+         `kontiki utl verify {dir}` and the server's --wal-dir",
+        dir = shell::path(.0)
     )]
     WalMissing(PathBuf, PathBuf),
     /// A file operation failed. The fields are the path, the operation and the system's error.

@@ -12,14 +12,13 @@ use std::path::Path;
 
 use super::{DataDirError, GUARD, sync_dir};
 
-/// An explanation for an operator who opens the file. Kontiki never reads it. It spells the command as every
-/// release accepts it, because the file stays if the member goes back to an older one.
+/// An explanation for an operator who opens the file. Kontiki never reads it.
 const TEXT: &str = "\
 This directory holds the data of a Kontiki server, not of etcd.
 
 etcd needs a directory where this file is. If etcd is started here by mistake, it therefore exits
 instead of serving an empty cluster. Do not remove this file. To give the data to etcd, run
-`kontiki utl rollback`.
+`kontiki migrate rollback`.
 ";
 
 /// Durably creates the guard file in the member directory `member`, unless it exists. An empty directory of

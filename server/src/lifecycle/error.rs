@@ -9,6 +9,7 @@ use engine::replica::open;
 use engine::types::MemberId;
 use storage::disk::DiskError;
 use storage::pager::CannotLock;
+use storage::shell;
 use tuning::ProbeError;
 
 use crate::config::flags::StartupError;
@@ -87,9 +88,10 @@ pub(crate) enum RunError {
     #[error(
         "this member lost its data and founded a new cluster in {0}, or that directory is a copy from a \
          time when it was the only voter, but its old cluster still exists. To rejoin the old cluster, run \
-         `mv -T {0} {0}.refounded`, and start the member with --initial-cluster-state=existing and an \
+         `mv -T {dir} {dir}.refounded`, and start the member with --initial-cluster-state=existing and an \
          --initial-cluster that lists all members. To keep the new cluster instead, start this member once \
-         with --force-new-cluster"
+         with --force-new-cluster",
+        dir = shell::path(.0)
     )]
     Refounded(PathBuf),
 }

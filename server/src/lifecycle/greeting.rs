@@ -9,6 +9,7 @@ use super::listeners::{BoundListener, ListenAddress};
 use super::startup::Listeners;
 use crate::config::Config;
 use crate::conn::Schemes;
+use crate::telemetry::logging::printable;
 use crate::version;
 
 /// Describes a member that has bound its `listeners` and opened its data directory.
@@ -28,13 +29,14 @@ pub(super) fn greeting(config: &Config, listeners: &Listeners, io_backend: IoBac
         ("Status page", status_page_url(config, listeners).unwrap_or_default()),
     ];
     let rows = rows.iter().filter(|(_, value)| !value.is_empty());
-    let rows: String = rows.map(|(label, value)| format!("  {label:<16}{value}\n")).collect();
+    let rows: String =
+        rows.map(|(label, value)| format!("  {label:<16}{}\n", printable(value.as_bytes()))).collect();
     format!(
         "Kontiki {} (etcd {} API), member {}\n\n{rows}\nOnly major events, warnings and errors follow. \
          For the full log, add --log-level=info.",
         version::KONTIKI,
         config.etcd_version.release(),
-        config.name
+        printable(config.name.as_bytes())
     )
 }
 

@@ -11,10 +11,11 @@ use std::path::Path;
 
 use signal_hook::consts::SIGBUS;
 use signal_hook::low_level;
+use storage::shell;
 
 /// Installs the handler for the rest of the process's life. Its message names `data_dir`.
 pub(crate) fn install(data_dir: &Path) -> io::Result<()> {
-    let dir = data_dir.display();
+    let dir = shell::path(data_dir);
     let message = format!(
         "kontiki: exiting after SIGBUS: a history segment or index.db in {dir} was truncated or became \
          unreadable while it was in use. Start the member again: a member of a cluster repairs itself from \

@@ -51,7 +51,7 @@ pub(super) fn check(sides: &[(&Member, Side)]) -> CheckResult {
         (Failed, format!("{apart}. If your current data is served there, stop etcd here, {rejoin}"))
     } else if !names.is_empty() {
         // The other member may run a release that has the command only under `utl`.
-        (Failed, format!("{apart}. Finish it there with `kontiki utl rollback`, or the cluster may stop"))
+        (Failed, format!("{apart}. Finish it there with `kontiki migrate rollback`, or the cluster may stop"))
     } else if etcd + kontiki == total {
         (Warning, format!("{split}, so neither serves; switch all the rest together with this member"))
     } else {
@@ -100,10 +100,10 @@ mod tests {
             (&[Kontiki, Etcd], &[Kontiki], Warning, "together"),
             (&[Kontiki, Kontiki, Etcd, Etcd], &[], Warning, "together"),
             (&[Kontiki, Etcd, Unknown], &[], Unchecked, "stops the cluster"),
-            (&[Kontiki, Etcd, Unrelated], &[], Failed, "utl rollback"),
-            (&[Kontiki, Unrelated], &[], Failed, "utl rollback"),
-            (&[Kontiki, Unknown, Unrelated], &[], Failed, "utl rollback"),
-            (&[Kontiki, Etcd, Etcd, Etcd, Unrelated], &[], Failed, "utl rollback"),
+            (&[Kontiki, Etcd, Unrelated], &[], Failed, "migrate rollback"),
+            (&[Kontiki, Unrelated], &[], Failed, "migrate rollback"),
+            (&[Kontiki, Unknown, Unrelated], &[], Failed, "migrate rollback"),
+            (&[Kontiki, Etcd, Etcd, Etcd, Unrelated], &[], Failed, "migrate rollback"),
             (&[Kontiki, Etcd, Etcd], &[Unrelated], Failed, r#"Kontiki on "l" "#),
             (&[Kontiki, Unrelated, Unrelated], &[], Failed, "stop etcd here"),
             (&[Kontiki, Kontiki, Unrelated], &[], Warning, "Once the others serve"),

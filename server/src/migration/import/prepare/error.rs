@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use storage::shell;
+
 use crate::datadir::DataDirError;
 use crate::migration::import::error::ImportError;
 
@@ -32,16 +34,18 @@ pub enum PrepareError {
     /// The store in this data directory has the difference that the text describes.
     #[error(
         "the prepared store differs from etcd's database: {1}.\nIf this command lacks etcd's --election-timeout, \
-         --heartbeat-interval or --max-learners, run `kontiki migrate prepare --remove --data-dir {0}`, and start again \
+         --heartbeat-interval or --max-learners, run `kontiki migrate prepare --remove --data-dir {dir}`, and start again \
          with them. Otherwise do not switch this cluster, and report the difference. The files in {0}/member/prepared are \
-         kept for that, and hold your keys. A switch does not use them"
+         kept for that, and hold your keys. A switch does not use them",
+        dir = shell::path(.0)
     )]
     Different(PathBuf, String),
     /// As [`PrepareError::Different`], but the run that has found the difference had other settings.
     #[error(
         "an earlier run has found that the prepared store differs from etcd's database: {1}.\nThat run had another \
          --election-timeout, --heartbeat-interval or --max-learners. If this one has etcd's, run `kontiki migrate prepare \
-         --remove --data-dir {0}`, and start again. Otherwise do not switch this cluster, and report the difference"
+         --remove --data-dir {dir}`, and start again. Otherwise do not switch this cluster, and report the difference",
+        dir = shell::path(.0)
     )]
     DifferentWithOtherFlags(PathBuf, String),
     /// The files have been removed, or were not created, because etcd may need the space.
