@@ -43,6 +43,7 @@ mod tests {
     fn quotes_as_go_does() {
         let check = |bytes: &[u8], expected: &str| assert_eq!(quote(bytes), expected);
         check(b"", r#""""#);
+        check(b"\t\r", r#""\t\r""#);
         check(b"a b", r#""a b""#);
         check(b"a\"\\\n\x01\x7f", r#""a\"\\\n\x01\x7f""#);
         check("\u{fc}\u{20ac}".as_bytes(), "\"\u{fc}\u{20ac}\"");

@@ -4,9 +4,9 @@
 //! in `server.go`) and fail with the same error texts.
 
 use super::status::{Code, Status};
+use crate::gocompat::quote::quote;
 use crate::hpack::{FieldList, FieldName};
 use crate::usage::ClientInfo;
-use std::borrow::Cow;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -236,7 +236,7 @@ pub(super) fn read(
         return Err(rpc_error(b"400", Code::Internal, text));
     }
     if !is_grpc {
-        let text = format!("invalid gRPC request content-type {}", quoted(other_content_type));
+        let text = format!("invalid gRPC request content-type {}", quote(other_content_type));
         let explain = method == b"GET" && other_content_type.is_empty();
         return Err(RpcError { explain, ..rpc_error(b"415", Code::InvalidArgument, text) });
     }
@@ -244,7 +244,7 @@ pub(super) fn read(
         return Err(rpc_error(b"400", Code::Internal, format!("malformed grpc-timeout: {text}")));
     }
     if method != b"POST" {
-        let method = quoted(method);
+        let method = quote(method);
         let text = format!("Received a HEADERS frame with :method {method} which should be POST");
         return Err(rpc_error(b"405", Code::Internal, text));
     }
@@ -253,7 +253,7 @@ pub(super) fn read(
         b"" | b"identity" => false,
         b"gzip" => true,
         other => {
-            let text = format!("grpc: Decompressor is not installed for grpc-encoding {}", quoted(other));
+            let text = format!("grpc: Decompressor is not installed for grpc-encoding {}", quote(other));
             return Err(rpc_error(b"200", Code::Unimplemented, text));
         }
     };
@@ -273,7 +273,7 @@ fn find_method(path: &[u8], route: Route) -> Result<(MethodId, MethodKind), RpcE
     let unimplemented = |text| rpc_error(b"200", Code::Unimplemented, text);
     let name = path.strip_prefix(b"/").unwrap_or(path);
     let Some(slash) = name.iter().rposition(|&byte| byte == b'/') else {
-        return Err(unimplemented(format!("malformed method name: {}", quoted(path))));
+        return Err(unimplemented(format!("malformed method name: {}", quote(path))));
     };
     let (service, method) = (&name[..slash], &name[slash + 1..]);
     let lookup = route(service, method);
@@ -302,7 +302,7 @@ enum TimeoutError {
 
 /// Parses a `grpc-timeout` value, which is up to eight digits followed by a unit.
 fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
-    let fail = |problem| Err(TimeoutError::Form { problem, quoted: quoted(value).into_owned() });
+    let fail = |problem| Err(TimeoutError::Form { problem, quoted: quote(value) });
     let Some((unit, digits)) = value.split_last().filter(|(_, digits)| !digits.is_empty()) else {
         return fail("string is too short");
     };
@@ -311,7 +311,7 @@ fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
     }
     let Some(nanos) = unit_nanos(*unit) else { return fail("unit is not recognized") };
     if !digits.iter().all(u8::is_ascii_digit) {
-        return Err(TimeoutError::Number { quoted: quoted(digits).into_owned() });
+        return Err(TimeoutError::Number { quoted: quote(digits) });
     }
     let count = digits.iter().fold(0u64, |count, digit| count * 10 + u64::from(digit - b'0'));
     Ok(timeout_of(count, nanos))
@@ -333,27 +333,6 @@ fn unit_nanos(unit: u8) -> Option<u64> {
 /// Returns `count` units of `nanos` nanoseconds, but at most the longest duration that Go can represent.
 fn timeout_of(count: u64, nanos: u64) -> Duration {
     Duration::from_nanos(count.saturating_mul(nanos).min(i64::MAX as u64))
-}
-
-/// Quotes `bytes` like Go's `%q`, with backslash escapes for unprintable bytes.
-fn quoted(bytes: &[u8]) -> Cow<'static, str> {
-    let mut out = String::from("\"");
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '"' => out.push_str("\\\""),
-                '\\' => out.push_str("\\\\"),
-                '\t' => out.push_str("\\t"),
-                c if (c as u32) < 0x20 || c == '\u{7f}' => out.push_str(&format!("\\x{:02x}", c as u32)),
-                c => out.push(c),
-            }
-        }
-        for byte in chunk.invalid() {
-            out.push_str(&format!("\\x{byte:02x}"));
-        }
-    }
-    out.push('"');
-    Cow::Owned(out)
 }
 
 /// The gRPC content type. A request may add a subtype to it.
@@ -510,12 +489,5 @@ mod tests {
         check("10S", Duration::from_secs(10));
         check("2M", Duration::from_secs(120));
         check("99999999H", Duration::from_nanos(i64::MAX as u64));
-    }
-
-    #[test]
-    fn quoting_matches_go() {
-        let check = |bytes: &[u8], expected: &str| assert_eq!(quoted(bytes), expected);
-        check(b"a\"b\\", r#""a\"b\\""#);
-        check(b"\t\x01\xff", r#""\t\x01\xff""#);
     }
 }
