@@ -387,10 +387,19 @@ pub(crate) mod tests {
         }
     }
 
+    /// Returns the fixture of a segment, with another format number and a valid checksum.
+    pub(crate) fn fixture_of_version(version: u32) -> Vec<u8> {
+        let mut bytes = std::fs::read("fixtures/segment-v2").unwrap();
+        bytes.truncate(bytes.len() - Sha256::output_size());
+        bytes[MAGIC.len()..][..4].copy_from_slice(&version.to_le_bytes());
+        bytes.extend(Sha256::digest(&bytes));
+        bytes
+    }
+
     #[test]
-    fn fixture_of_version_1_is_rejected() {
+    fn segment_of_another_version_is_rejected() {
         let name = example().name();
-        let bytes = std::fs::read("fixtures/segment-v1").unwrap();
+        let bytes = fixture_of_version(1);
         assert_eq!(Header::parse(name, &bytes), Err(SegmentError::Version(1)));
         assert_eq!(parse(name, &bytes), Err(SegmentError::Version(1)));
     }

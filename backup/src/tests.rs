@@ -507,12 +507,13 @@ fn retention_deletes_a_snapshot_only_after_two_newer_ones_have_been_read_back() 
 }
 
 #[test]
-fn backup_of_version_1_is_rejected_and_never_counts_as_damaged_or_expired() {
+fn backup_of_another_version_is_rejected_and_never_counts_as_damaged_or_expired() {
     let dir = tempfile::tempdir().unwrap();
     let target = Target::open(dir.path().to_str().unwrap()).unwrap();
     let folder = dir.path().join("chain-000001");
     fs::create_dir(&folder).unwrap();
-    fs::copy("fixtures/segment-v1", folder.join("changes-0000000002-after-4")).unwrap();
+    fs::write(folder.join("changes-0000000002-after-4"), crate::segment::tests::fixture_of_version(1))
+        .unwrap();
     fs::write(folder.join("snapshot-19700101T000000.100Z-rev-4-auth-0-off.db"), snapshot(4)).unwrap();
     let backup = Backup { dir, target, chain: Chain::default() };
     let errors = [

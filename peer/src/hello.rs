@@ -575,11 +575,11 @@ mod tests {
     }
 
     #[test]
-    fn dialer_of_an_earlier_format_is_rejected_in_a_response_that_it_can_read() {
-        let hellos: [&[u8]; 2] =
-            [include_bytes!("../tests/fixtures/hello-v2"), include_bytes!("../tests/fixtures/hello-v3")];
-        for (format, hello) in (2_u8..).zip(hellos) {
-            assert_eq!(decode_hello(hello), Err(Malformed::Format { theirs: format.into() }));
+    fn dialer_of_another_format_is_rejected_in_a_response_that_it_can_read() {
+        for format in [3, 5] {
+            let mut hello = hello().encode();
+            hello[MAGIC.len()] = format;
+            assert_eq!(decode_hello(&hello), Err(Malformed::Format { theirs: format.into() }));
             let expected = [&MAGIC[..], &[format], b"\0\x0b\0\x05\x04\0\0\0\0\0\0\0\0\0"].concat();
             let expected = [&expected[..], &crc32c::crc32c(&expected).to_le_bytes()].concat();
             assert_eq!(HelloResponse::encode_format_rejection(format.into()), expected);

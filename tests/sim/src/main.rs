@@ -60,7 +60,7 @@ struct Args {
     cluster_once: Option<Range<u64>>,
 
     /// Like --cluster, but disks also fail, fill up, suffer bit rot and are wiped or rolled back
-    #[arg(long, alias = "rough", value_name = "A..B|N", value_parser = parse_seed_selection)]
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     disk_faults: Option<SeedSelection>,
 
     /// Run short cluster seeds in which a member always loses data, or run one and print its trace
