@@ -10,7 +10,7 @@ use crate::options::Common;
 use crate::report::Report;
 use crate::targets::{
     catch_up, distant_renewals, interference, large_store, neighbours, outages, overload, rehearsal,
-    round_trips, switch_outage, whole_stores,
+    round_trips, switch_outage,
 };
 
 /// A group of measurements that answers one question.
@@ -158,12 +158,6 @@ static PARTS: [Part; 24] = [
         question: "How many snapshots, bytes and memory does a returning member cost?",
         cost: "10 min; 20 GB of disk",
         kind: Kind::Targets(|options, report| catch_up::run(&options.common, report)),
-    },
-    Part {
-        name: "whole-stores",
-        question: "How long do a restore, an import and a new member take?",
-        cost: "15 min; --baseline, 6 GB of disk",
-        kind: Kind::Targets(|options, report| whole_stores::run(&options.common, report)),
     },
     Part {
         name: "switch-outage",

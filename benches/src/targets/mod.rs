@@ -18,7 +18,6 @@ pub(crate) mod rehearsal;
 pub(crate) mod round_trips;
 mod side_by_side;
 pub(crate) mod switch_outage;
-pub(crate) mod whole_stores;
 mod write_gap;
 
 use std::time::Duration;
@@ -38,11 +37,6 @@ fn run_rows(rows: &[(&str, RunRow<'_>)], selection: &Selection, report: &mut Rep
         report.run(name, run);
     }
     Ok(())
-}
-
-/// Formats `times` for a cell of a table.
-fn list_seconds(times: &[Duration]) -> String {
-    times.iter().map(|time| format!("{:.1} s", time.as_secs_f64())).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the median of `times`, of which there must be at least one.

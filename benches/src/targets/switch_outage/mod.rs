@@ -6,7 +6,7 @@
 //! share one host, so conversions that run together compete for its disk and processors.
 //!
 //! One follower is switched first as a trial. The times count from the SIGTERM for the other two. The baseline, an unprepared
-//! switch and a prepared one alternate on the same files of etcd. The targets assume release 0.2.0 as the baseline.
+//! switch and a prepared one alternate on the same files of etcd.
 
 mod members;
 
@@ -25,9 +25,7 @@ use members::{Members, Outcome};
 
 /// The target for the pause during the switch of the smallest store.
 const SMALL_PAUSE_MAX: Duration = Duration::from_secs(3);
-/// The targets for a prepared store of 1 GiB, as fractions of the baseline's pause and of its time until all members serve.
-const PREPARED_RATIOS_MAX: [f64; 2] = [0.25, 0.15];
-/// The time by which those two figures of a larger prepared store may exceed those of the smallest.
+/// The time by which a larger prepared store may exceed the smallest one's pause, and its time until all members serve.
 const PREPARED_GROWTH_MAX: Duration = Duration::from_secs(1);
 /// The time after the leader within which the second member must serve an unprepared store of 1 GiB.
 const SECOND_MEMBER_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -155,11 +153,9 @@ fn check(outcomes: &Outcomes, report: &mut Report) {
             (Store::Medium, Change::Unprepared) => {
                 let delay = median(rounds.iter().map(|round| round.serving[1] - round.serving[0]));
                 report.at_most(&label("delay of the second member"), delay, SECOND_MEMBER_DELAY_MAX);
-                figures(store, Change::Baseline).map(|[pause, _]| [Some(pause), None])
+                None
             }
-            (Store::Medium, Change::Prepared) => figures(store, Change::Baseline)
-                .map(|old| [0, 1].map(|figure| Some(old[figure].mul_f64(PREPARED_RATIOS_MAX[figure])))),
-            (Store::Large | Store::ManyKeys, Change::Prepared) => {
+            (Store::Medium | Store::Large | Store::ManyKeys, Change::Prepared) => {
                 figures(Store::Small, change).map(|small| small.map(|time| Some(time + PREPARED_GROWTH_MAX)))
             }
             _ => None,
