@@ -30,7 +30,7 @@ eventually() { # COMMAND...
   done
 }
 
-# Splits docs/guides/PAGE.md. Its code block N becomes the file N.in, and the output that the block shows becomes N.out.
+# Splits PAGE.md in docs/guides. Its code block N becomes the file N.in, and the output that the block shows becomes N.out.
 read_page() { # PAGE
   mkdir -p "$scratch/blocks/$1"
   awk -v blocks="$scratch/blocks/$1" '

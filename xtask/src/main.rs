@@ -36,7 +36,7 @@ enum Command {
     /// Run every check with the packaged server, and write a report for the commit. Takes hours and needs
     /// root
     ReleaseCheck(release_check::Options),
-    /// Check crate layering, import cycles, vocabulary and other repository rules
+    /// Check crate layering, import cycles, links, vocabulary and other repository rules
     Tidy,
     /// Build the tarballs, Debian packages and container image of a release in target/dist. Needs Go
     Dist(dist::Options),
@@ -213,5 +213,7 @@ fn program(package: &str, name: &str, cargo_flags: &[&str], args: &[String]) -> 
 
 /// Returns the root directory of the repository.
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask/ is inside the workspace").to_path_buf()
+    // The value that `cargo run` sets is right even if the program was built in another checkout.
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&package).parent().expect("xtask/ is inside the workspace").to_path_buf()
 }

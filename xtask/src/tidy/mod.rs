@@ -5,6 +5,7 @@
 
 mod cycles;
 mod layers;
+mod links;
 mod text;
 mod vocabulary;
 
@@ -18,8 +19,13 @@ use crate::root;
 const SKIPPED: [&str; 5] = ["target", ".git", "node_modules", "Cargo.lock", "go.sum"];
 /// Directories, relative to the root, that hold downloaded third-party programs.
 const BORROWED: [&str; 1] = ["tests/borrowed/bin"];
-/// Extensions of the files that are checked.
-const EXTENSIONS: [&str; 10] = ["rs", "toml", "md", "sh", "proto", "fbs", "go", "yml", "yaml", "txt"];
+/// Extensions of the files that are checked. The empty one stands for files such as `.ci/run` and `Dockerfile`.
+const EXTENSIONS: &[&str] = &[
+    "", "conf", "env", "fbs", "go", "html", "js", "json", "md", "mjs", "pml", "proto", "py", "rs", "service",
+    "sh", "timer", "toml", "tpl", "txt", "yaml", "yml",
+];
+/// Larger files are data, such as the segments in a data directory that a server has left in the checkout.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// A text file of the repository.
 struct File {
@@ -51,15 +57,16 @@ pub(crate) fn run() -> bool {
     paths.sort();
     let mut findings = Vec::new();
     let mut files = Vec::new();
-    for path in paths {
-        let Ok(text) = fs::read_to_string(root().join(&path)) else { continue };
-        let file = File { path, text };
+    for path in &paths {
+        let Some(text) = read_text(&root().join(path)) else { continue };
+        let file = File { path: path.clone(), text };
         findings.extend(text::check(&file));
         findings.extend(vocabulary::check(&file));
         findings.extend(layers::check(&file));
         files.push(file);
     }
     findings.extend(cycles::check(&files));
+    findings.extend(links::check(&files, &paths));
     let count = files.len();
     for Finding { path, line, message } in &findings {
         println!("{path}:{line}: {message}");
@@ -69,7 +76,7 @@ pub(crate) fn run() -> bool {
     findings.is_empty()
 }
 
-/// Appends the root-relative path of every checked file below `folder` to `paths`.
+/// Appends the root-relative path of every file below `folder` to `paths`.
 fn collect(folder: &Path, paths: &mut Vec<String>) {
     let Ok(entries) = fs::read_dir(folder) else { return };
     for path in entries.flatten().map(|entry| entry.path()) {
@@ -80,7 +87,7 @@ fn collect(folder: &Path, paths: &mut Vec<String>) {
         }
         if path.is_dir() {
             collect(&path, paths);
-        } else if is_text(&path) {
+        } else if path.is_file() {
             paths.push(relative);
         }
     }
@@ -91,9 +98,12 @@ fn relative(path: &Path) -> String {
     path.to_string_lossy().replace('\\', "/")
 }
 
-fn is_text(path: &Path) -> bool {
+/// Returns the contents of the file at `path`, if it is a text file to which the rules apply.
+fn read_text(path: &Path) -> Option<String> {
     let extension = path.extension().unwrap_or_default().to_string_lossy();
-    EXTENSIONS.contains(&extension.as_ref()) || path.ends_with(".ci/run")
+    let is_checked =
+        EXTENSIONS.contains(&extension.as_ref()) && path.metadata().ok()?.len() <= FILE_BYTES_MAX;
+    is_checked.then(|| fs::read_to_string(path).ok())?
 }
 
 #[cfg(test)]

@@ -103,14 +103,14 @@ mod tests {
         check("raft/src/a.rs", &format!("//! A.\n{}", "\n".repeat(LINES_MAX)), "split it");
         check("raft/src/a.rs", &format!("//! A.\n{}\")", UNFINISHED[0]), "finish it");
         check("tuning/src/a.rs", &format!("//! A.\nopen(OFlags{RUSTIX_DSYNC})"), "libc::O_DSYNC");
-        check("docs/a.md", &format!("see {}x", MACHINE_PATHS[0]), "specific to one machine");
-        check("docs/a.md", &format!("from https://{}", REGISTRIES[0]), "package registry");
+        check("a.md", &format!("see {}x", MACHINE_PATHS[0]), "specific to one machine");
+        check("a.md", &format!("from https://{}", REGISTRIES[0]), "package registry");
     }
 
     #[test]
     fn permitted_code_gives_no_finding() {
         let check = |path: &str, text: &str| assert_eq!(messages(path, text), [""; 0], "{path}");
         check("raft/src/a.rs", &format!("//! A.\n// {}) in a comment", UNFINISHED[0]));
-        check("docs/a.md", &format!("a{}b", MACHINE_PATHS[2]));
+        check("a.md", &format!("a{}b", MACHINE_PATHS[2]));
     }
 }
