@@ -103,7 +103,7 @@ const NO_V2_DISCOVERY: Support = NotImplemented(
 const NO_DISCOVERY_TUNING: Support =
     NoEffect("each discovery request uses a new connection and is limited by --discovery-request-timeout");
 const NO_PPROF: Support = NotImplemented(
-    "no profiling data is served; record a flame graph with perf, as in docs/guides/profiling.md",
+    "no profiling data is served; record a flame graph with perf, as in docs/guides/monitoring.md",
 );
 const NO_PEER_TIMEOUT: Support =
     NoEffect("Kontiki reconnects to a member that is silent for three election timeouts");

@@ -1,6 +1,6 @@
 //! Turns the record of a completed call into OTLP spans: one for the call, and a child for each stage.
 //!
-//! `docs/guides/tracing.md` defines the stages. Like the slow request log, a span has only the prefix of a key.
+//! `docs/guides/monitoring.md` defines the stages. Like the slow request log, a span has only the prefix of a key.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
