@@ -6,7 +6,7 @@
 //!
 //! One *replica thread* runs Raft, the WAL and apply. On larger hosts, additional *frontend threads* accept
 //! client connections, serve reads and watches, and forward all other requests to the replica thread
-//! (`docs/internals/threading.md`).
+//! (`docs/internals/runtime.md#threads`).
 //!
 //! A module uses only modules in later rows of this table. `cargo xtask tidy` rejects import cycles.
 //!

@@ -3,7 +3,7 @@
 //!
 //! Every function that can destroy data takes the [`Evidence`] that the data is no longer the last good copy,
 //! so that each caller must name it. `cargo xtask tidy` rejects deletions anywhere else, and
-//! `docs/internals/deletion.md` lists the main ones.
+//! `docs/internals/recovery.md#deleting-user-data` lists the main ones.
 
 use std::path::Path;
 use std::{fs, io};

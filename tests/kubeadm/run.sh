@@ -9,7 +9,15 @@
 # KONTIKI_LAB_DIR        holds the cache, the nodes' files and the logs. The default is target/kubeadm.
 # KONTIKI_DEBIAN_MIRROR  is the URL of a Debian mirror. The default is the one in this host's apt sources.
 #
-# docs/internals/testing/kubeadm.md describes the design, and how to add a scenario.
+# runs/SCENARIO/log in KONTIKI_LAB_DIR has the output of every command. After a failure, runs/SCENARIO/nodes/NODE/var
+# also remains, with the data directory, the pods' logs in log/pods, and the journal in log/journal.
+#
+# A scenario says in its first comment what it does, and begins by sourcing lib/scenario.sh. `check` records a failure
+# and continues, whereas `require` ends the scenario. `eventually` repeats a command until it succeeds, and
+# `follow_guide NODE HEADING` runs the commands of a section of the Kubernetes guide. The release check runs the
+# scenarios that KUBEADM_SCENARIOS in xtask/src/checks.rs lists.
+#
+# docs/internals/testing/README.md#kubeadm-and-systemd describes the nodes and the prerequisites.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 umask 022

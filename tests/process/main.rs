@@ -3,7 +3,7 @@
 //! The tests use only the server's sockets, log, files and `/proc` entries. Unlike the differential tests,
 //! they do not compare responses with etcd's; they verify properties such as durability, linearizability and
 //! bounded memory. A test that is too slow for CI, or that needs root or another program, is marked
-//! `#[ignore]` with the reason, and runs in the release check. `docs/internals/testing/process.md` explains
+//! `#[ignore]` with the reason, and runs in the release check. `docs/internals/testing/README.md#process-tests` explains
 //! how to run them.
 //!
 //! A test returns an error if it cannot be carried out, for example because a prerequisite is missing. It

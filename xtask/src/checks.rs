@@ -383,7 +383,7 @@ fn simulator_checks() -> Vec<Check> {
     first.into_iter().chain(runs).collect()
 }
 
-/// Returns the checks of the pager with loom and Miri. `docs/internals/testing/miri.md` explains the
+/// Returns the checks of the pager with loom and Miri. `docs/internals/testing/README.md#miri` explains the
 /// selection.
 fn unsafe_code_checks() -> Vec<Check> {
     let loom = Step::cargo(["test", "--package", "kontiki-storage", "--test", "loom_publish"]);

@@ -7,7 +7,7 @@
 //!
 //! An export, which is in the `recovery` crate, salvages whatever it can. The only voter of a cluster
 //! [repairs](crate::replica::open::open_or_repair) itself in this way only if nothing is lost.
-//! `docs/internals/salvage.md` describes the design.
+//! `docs/internals/recovery.md#salvage` describes the design.
 
 mod describe;
 mod history;

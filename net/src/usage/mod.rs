@@ -2,7 +2,7 @@
 //!
 //! Each thread has one [`UsageMeter`], to which the gRPC layer reports its traffic. The server takes a
 //! [`UsageReport`] from each meter about once per second, and merges the recent ones for `kontiki top` and the
-//! status page. `docs/internals/usage.md` explains the design and its errors.
+//! status page. `docs/internals/service.md#usage-accounting` explains the design and its errors.
 //!
 //! | module | responsibility |
 //! |---|---|

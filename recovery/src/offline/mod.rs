@@ -7,7 +7,7 @@
 //!
 //! All block on a [`Disk`](storage::disk::Disk), which they only list and read. They run the server's startup
 //! code on an [`OverlayDisk`](storage::disk::overlay::OverlayDisk), and therefore see the state that the server
-//! would start with. `docs/internals/offline-tools.md` describes the design.
+//! would start with. `docs/internals/recovery.md#offline-tools` describes the design.
 
 pub mod export;
 pub mod peers;

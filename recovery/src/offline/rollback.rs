@@ -1,5 +1,5 @@
 //! Reads what etcd needs in order to take the place of a stopped member: the last checkpoint as etcd's database,
-//! the term and the vote, and every later entry. `docs/internals/rollback.md` has the design.
+//! the term and the vote, and every later entry. `docs/internals/migration.md#the-rollback` has the design.
 //!
 //! No entry is applied to the store, so an entry that stops the server cannot stop a rollback. etcd applies them
 //! when it starts. However, it does not repeat all of Kontiki's checks. The users and the members are therefore

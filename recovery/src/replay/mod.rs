@@ -2,7 +2,7 @@
 //!
 //! Applying is deterministic, but only if the users, alarms and leases are intact and no entry is lost. Otherwise
 //! the history after the checkpoint decides, as far as it reaches: a request that it does not show had no effect,
-//! and a transaction whose entry is lost is copied from it. `docs/internals/salvage.md` describes the design.
+//! and a transaction whose entry is lost is copied from it. `docs/internals/recovery.md#salvage` describes the design.
 //!
 //! [`replay`] has four steps:
 //!

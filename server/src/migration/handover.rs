@@ -1,5 +1,6 @@
 //! Passes a member directory that holds the files of both servers from one to the other. The import and the
-//! rollback end with these steps, and `docs/internals/import.md` has the states that a crash can leave.
+//! rollback end with these steps.
+//! `docs/internals/migration.md#a-crash-during-the-import` has the states that a crash can leave.
 //!
 //! `member/snap` is a directory for etcd, and the [guard file](crate::datadir::guard) for Kontiki. Not every file system
 //! can exchange the two in one step, and etcd must not start while the name is missing. The *outer guard* covers

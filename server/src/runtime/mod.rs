@@ -2,7 +2,7 @@
 //!
 //! The rest of the server uses [`Runtime`] and does not depend on the I/O backend. The io_uring backend is
 //! the default. The epoll backend is for hosts and containers that block io_uring
-//! (`docs/internals/io-backends.md`). The backend is chosen once, at startup.
+//! (`docs/internals/runtime.md#io-backends`). The backend is chosen once, at startup.
 //!
 //! [`Runtime`] is an enum and not a trait, so that the event loops are compiled only once and a socket
 //! operation costs a branch instead of a virtual call. Both backends run all tasks of an executor on one

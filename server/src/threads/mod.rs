@@ -7,7 +7,7 @@
 //! `event_loop` has the steps that both loops share, and `handlers` has each thread's treatment of traffic
 //! that is not gRPC. `peers` connects the replica to the transport. The replica thread starts frontend threads
 //! with `spawn` and controls them through `frontend_handles`. `ticks` decides how long an idle one sleeps.
-//! `disconnector` notices a blocked loop and closes its connections. `docs/internals/threading.md` describes the
+//! `disconnector` notices a blocked loop and closes its connections. `docs/internals/runtime.md#threads` describes the
 //! design.
 
 mod allocator;

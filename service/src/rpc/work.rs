@@ -3,7 +3,7 @@
 //! The transport charges for the bytes of a request as if they were only copied, which is true of keys and values.
 //! Every other byte may be a field of its own that must be decoded, also if it is unknown, repeated or dropped. The
 //! estimates here therefore depend on the length of the message, and not only on what was decoded from it.
-//! `docs/internals/testing/costs.md` describes the search that compares them with the real work.
+//! The program in `tests/costs` compares them with the real work.
 
 use engine::request::{CompareTarget, KeyRange, Op, Put, Txn};
 

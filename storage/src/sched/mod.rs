@@ -2,7 +2,7 @@
 //!
 //! Each event loop has one [`Scheduler`], which its store owns: the `Replica` on the replica thread, and the
 //! `ReadView` on a frontend thread. The scheduler reads no clock and counts work in *units* of about 100 ns,
-//! so the simulator runs it unchanged. `docs/internals/scheduling.md` explains the design.
+//! so the simulator runs it unchanged. `docs/internals/runtime.md#scheduling` explains the design.
 //!
 //! An iteration starts with [`Scheduler::begin`], which gives each [`Class`] a grant from the [`Policy`]. A
 //! [`Task`] then takes its part with [`Scheduler::grant`], reports what it used with [`Scheduler::charge`],

@@ -170,7 +170,7 @@ const fn limited(units_per_ms: u32, min: u32, max: u32) -> Share {
 }
 
 impl Policy {
-    /// The server's policy. `docs/internals/scheduling.md` explains the figures.
+    /// The server's policy. `docs/internals/runtime.md#scheduling` explains the figures.
     #[rustfmt::skip]
     pub const DEFAULT: Policy = Policy {
         shares: [

@@ -2,11 +2,17 @@
 //!
 //! Clients get their shares of the server by its own estimates of their work and memory. This program compares those
 //! estimates with counts that do not depend on them: the instructions that callgrind sees, and the heap that the
-//! allocator sees. `docs/internals/testing/costs.md` explains the method and the ceilings.
+//! allocator sees. The requests are generated from the protobuf descriptors of every method, and none is stored.
 //!
 //! `grammar` generates and mutates requests, and `search` climbs towards the highest ratios. `trial` sends one
 //! candidate to a `member` that holds the data of `store`, and `meter` counts what that takes. `callgrind` repeats a
 //! trial in a second process, where its instructions are counted.
+//!
+//! # What is not measured
+//!
+//! - A search proves no bound. Most of the trials in CI are for transactions.
+//! - The store is small and in memory, so cache misses and large stored values play no part.
+//! - Password hashing, JWTs, compression, TLS, the audit log and the HTTP endpoints are left out.
 
 mod callgrind;
 mod grammar;

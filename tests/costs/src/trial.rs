@@ -15,7 +15,7 @@ use crate::meter::Heap;
 pub(crate) struct Ratio {
     pub name: &'static str,
     pub of: fn(&Cost) -> f64,
-    /// The highest accepted value. `docs/internals/testing/costs.md` lists the same figures.
+    /// The highest accepted value.
     pub ceiling: f64,
 }
 
@@ -27,6 +27,17 @@ pub(crate) const ALLOCATIONS: usize = 1;
 pub(crate) const FIELDS: usize = 2;
 
 /// The ratios that the search maximizes. Those of work come first.
+///
+/// | Ratio | Real amount | Divided by |
+/// |---|---|---|
+/// | Instructions | Those of the event loops, between the socket and the disk | The charged units of work, plus [`FREE_UNITS`] |
+/// | Allocations | Those of the whole trial | The same |
+/// | Fields | The protobuf fields of accepted requests | The same |
+/// | Held memory | The heap that closing the connection frees | The charged memory and the output, plus [`CONNECTION_BYTES`] |
+/// | Peak memory | The highest heap, less what the store keeps | The highest charge, the requests and the output, plus [`SCRATCH_BYTES`] |
+///
+/// The ceiling for instructions holds even if no crate is optimized. The peak is highest for a transaction of many tiny
+/// operations, whose decoded form is not charged.
 pub(crate) const RATIOS: [Ratio; 5] = [
     Ratio { name: "instructions", of: |cost| cost.per_unit(cost.instructions), ceiling: 15_000.0 },
     Ratio { name: "allocations", of: |cost| cost.per_unit(cost.allocations), ceiling: 3.0 },

@@ -3,7 +3,7 @@
 //! Health is derived from progress and not from heartbeats, which still pass when a disk hangs or a link drops
 //! large packets. A member that is [stuck](StuckCause) says so to its peers. It gets out of the way only if a
 //! majority of the voters does better without it: it gives up leadership, and *sheds* its clients if it cannot serve them.
-//! `docs/internals/health.md` describes the design.
+//! `docs/internals/replica.md#health` describes the design.
 //!
 //! | module | responsibility |
 //! |---|---|

@@ -1,7 +1,8 @@
 //! Works out whether etcd or Kontiki has a majority of the voters once this member has been switched.
 //!
 //! The procedure expects two groups of members. An unfinished rollback leaves a third: members that have run Kontiki
-//! since before it, and that reject a member which is imported again. `docs/internals/rollback.md` gives the reason.
+//! since before it, and that reject a member which is imported again.
+//! `docs/internals/migration.md#returning-to-kontiki` gives the reason.
 
 use engine::membership::FoundingId;
 use engine::types::Member;

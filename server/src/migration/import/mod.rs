@@ -1,4 +1,4 @@
-//! Imports the data directory of a stopped etcd member in place. `docs/internals/import.md` has the design.
+//! Imports the data directory of a stopped etcd member in place. `docs/internals/migration.md#the-import` has the design.
 //!
 //! etcd's files are only read. While etcd can start on them, Kontiki's files mean nothing. An import has four steps:
 //!

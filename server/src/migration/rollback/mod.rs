@@ -1,4 +1,4 @@
-//! Gives the data directory of a stopped member to etcd. `docs/internals/rollback.md` has the design.
+//! Gives the data directory of a stopped member to etcd. `docs/internals/migration.md#the-rollback` has the design.
 //!
 //! An imported member that has promised nothing since gets etcd's own files back. For any other member, new files
 //! are written in five steps:

@@ -3,7 +3,24 @@
 //! [`rounds`](crate::rounds) verifies the calls and the watch events of the Kubernetes mix. Beside it run the clients of
 //! [`leases`] and [`churn`], and an encrypted backup. A restart would hide a leak, so the first member keeps running
 //! until the [`FINAL_FAULTS`], and its use of memory and disk must not grow until then.
-//! `docs/internals/testing/soak.md` describes the test and its variables.
+//! `docs/internals/testing/README.md#the-soak` says how to run the test.
+//!
+//! The members use frontend threads, epoll, mutual TLS and authentication. The load has short leases, and enough
+//! overwrites to keep checkpoints and reclaim busy. The backup is restored from time to time. The *brief* faults are
+//! those of the other cluster tests. The *lasting* faults, such as a full or hung disk, are shared with the outage
+//! benchmark, and always hit the first member. A slow host runs fewer rounds.
+//!
+//! # Invariants
+//!
+//! 1. The invariants of the process tests hold in each round, and a restore has the cluster's hash.
+//! 2. A lease that is no longer renewed expires, and its key is deleted. No member renews a lease that has ended.
+//! 3. While a lasting fault is in place, a client that began on the faulty member completes 50 writes, reads and
+//!    renewals. Its watch, which has no timeout of its own, delivers each of these writes. Only two minutes without
+//!    progress fail.
+//! 4. The first member's metrics show a checkpoint and a completed reclaim for at least every second round.
+//! 5. The memory, disk space, descriptors and mappings of that member and of the backup do not grow from the second
+//!    quarter of the rounds to the last. The backup's files, whose amount follows the speed of the host, have a fixed
+//!    limit instead. So do the stacks of the blocking threads, whose pools grow on demand.
 
 mod caller;
 mod churn;

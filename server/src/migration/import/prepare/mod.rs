@@ -1,5 +1,5 @@
 //! Prepares Kontiki's store beside a running etcd member, so that the import has little left to do.
-//! `docs/internals/rehearsal.md` has the design.
+//! `docs/internals/migration.md#the-rehearsal` has the design.
 //!
 //! | module | responsibility |
 //! |---|---|
