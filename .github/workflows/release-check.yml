@@ -35,6 +35,7 @@ jobs:
             micromamba minio-server
           echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
           rustup toolchain install nightly --profile minimal --component miri,rust-src
+      - run: bash .ci/install-linters
       # The power cuts boot Debian's kernel, and the kubeadm nodes run Debian. The low priority keeps Ubuntu's packages.
       - name: Make Debian's packages available
         run: |

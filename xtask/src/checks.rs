@@ -140,11 +140,12 @@ pub(crate) fn quick() -> Vec<Check> {
     ]
 }
 
-/// Returns the checks of CI. Beyond [`quick`], they need Go, cargo-nextest, valgrind and strace.
+/// Returns the checks of CI. Beyond [`quick`], they need Go, and the tools that `.ci/run` installs.
 pub(crate) fn ci() -> Vec<Check> {
     let watch_cases = ["--threads", "3", "--auth", "--only", "watch/4/", "--cases", "1000"];
     let etcd_common = script("borrowed/etcd-common/run.sh", &[]).env("ONLY", QUICK_ETCD_COMMON_TESTS);
-    let mut checks = quick();
+    let mut checks = vec![check("lint/scripts", [xtask(&["lint-scripts"])])];
+    checks.extend(quick());
     checks.extend([
         debug_check("differential/cases", differential(&["cases"])),
         debug_check("differential/generated", differential(&["generated", "--cases", "3000"])),
@@ -170,7 +171,7 @@ pub(crate) fn ci() -> Vec<Check> {
 /// sequences come first.
 pub(crate) fn release() -> Vec<Check> {
     // The lints precede the debug build. Later, they would keep the tests waiting for Cargo's lock on `target/debug`.
-    let lints = quick().into_iter().filter(|check| check.group() == "lint");
+    let lints = ci().into_iter().filter(|check| check.group() == "lint");
     let mut checks: Vec<Check> = lints.map(|check| check.locks("target/debug")).collect();
     checks.extend(builds());
     checks.extend(process_checks());

@@ -7,6 +7,7 @@ mod checks;
 mod dist;
 mod power_cut;
 mod release_check;
+mod scripts;
 mod step;
 mod tidy;
 mod tour;
@@ -28,8 +29,8 @@ use step::Step;
 enum Command {
     /// Run the checks that every change must pass
     Ci {
-        /// Also run the server as a process and compare it with etcd. Needs Go and cargo-nextest. Implied if
-        /// CI is set
+        /// Also lint the scripts, run the server as a process and compare it with etcd. Needs the tools that
+        /// `.ci/run` installs, and Go. Implied if CI is set
         #[arg(long)]
         full: bool,
     },
@@ -38,6 +39,8 @@ enum Command {
     ReleaseCheck(release_check::Options),
     /// Check crate layering, import cycles, links, vocabulary and other repository rules
     Tidy,
+    /// Run ShellCheck, Ruff, mypy, `go vet` and tsc on the scripts. Needs `.ci/install-linters`
+    LintScripts(scripts::Options),
     /// Build the tarballs, Debian packages and container image of a release in target/dist. Needs Go
     Dist(dist::Options),
     /// Run the deterministic simulator
@@ -111,6 +114,7 @@ fn main() -> ExitCode {
         Command::Ci { full } => run_ci(full || std::env::var_os("CI").is_some()),
         Command::ReleaseCheck(options) => release_check::run(&options),
         Command::Tidy => tidy::run(),
+        Command::LintScripts(options) => scripts::run(&options),
         Command::Dist(options) => dist::run(&options),
         Command::Sim(Forwarded { args }) => simulate(&args),
         Command::Diff(Forwarded { args }) => {
