@@ -46,7 +46,13 @@ jobs:
           sudo apt-get update
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask release-check
       - if: always()
-        run: cat "target/release-check/$(git rev-parse HEAD)/report.md" >>"$GITHUB_STEP_SUMMARY"
+        run: tee "$RUNNER_TEMP/release-report.md" <"target/release-check/$(git rev-parse HEAD)/report.md" >>"$GITHUB_STEP_SUMMARY"
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: release-report
+          path: ${{ runner.temp }}/release-report.md
+          if-no-files-found: error
       - if: always()
         uses: actions/upload-artifact@v4
         with:

@@ -52,6 +52,9 @@ jobs:
       - uses: actions/download-artifact@v5
         with:
           name: packages
+      - uses: actions/download-artifact@v5
+        with:
+          name: release-report
       - run: sha256sum --check --strict SHA256SUMS
       - name: Create the draft release
         env:

@@ -11,6 +11,7 @@ mod results;
 mod scheduler;
 mod supervisor;
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
 use std::time::Instant;
@@ -26,9 +27,6 @@ use scheduler::Scheduler;
 
 /// The file in the [output](Check::output) of a build that names the commit from which it was made.
 const STAMP_FILE: &str = "commit";
-
-/// The report that is kept in the repository.
-const COMMITTED_REPORT: &str = "docs/internals/testing/release-report.md";
 
 /// The files that do not affect the programs in the packages, as Git pathspecs.
 const NOT_COMPILED: [&str; 6] =
@@ -49,10 +47,10 @@ pub(crate) struct Options {
     /// Also run the checks that have already passed on this commit
     #[arg(long)]
     again: bool,
-    /// Accept the latest results of ancestor commits, including those in the committed report. With NAME, only the
-    /// named checks run, and the others are carried over. Without it, the checks run whose latest result is not a pass
-    #[arg(long)]
-    carry_over: bool,
+    /// Accept the latest results of ancestor commits, from this report and from the runs in this working tree. With
+    /// NAME, only the named checks run. Without it, the checks run whose latest result is not a pass
+    #[arg(long, value_name = "REPORT")]
+    carry_over: Option<PathBuf>,
     /// Print the checks and their commands instead of running them
     #[arg(long)]
     list: bool,
@@ -75,6 +73,8 @@ enum Error {
     CommitChanged(String),
     #[error("another release check is running in this working tree. Wait for it to end.")]
     AlreadyRunning,
+    #[error("cannot carry over from {}: {source}. Name the report.md of an earlier run.", .path.display())]
+    Report { path: PathBuf, source: io::Error },
 }
 
 /// Runs the selected checks, and returns whether all of them have passed on the current commit.
@@ -99,15 +99,17 @@ fn run_checks(options: &Options, checks: &[Check]) -> Result<bool, Error> {
         return Ok(true);
     }
 
+    let earlier_report = options.carry_over.as_deref().map(read_report).transpose()?;
+    let carries_over = earlier_report.is_some();
     let commit = clean_commit()?;
-    let commits = if options.carry_over { git(&["rev-list", "--topo-order", &commit])? } else { commit };
+    let commits = if carries_over { git(&["rev-list", "--topo-order", &commit])? } else { commit };
     let commits = commits.lines().map(str::to_owned).collect();
     let mut results =
         Results::open(&root().join("target/release-check"), commits)?.ok_or(Error::AlreadyRunning)?;
-    if options.carry_over {
-        report::import(&fs::read_to_string(root().join(COMMITTED_REPORT))?, &mut results)?;
+    if let Some(text) = &earlier_report {
+        report::import(text, &mut results)?;
     }
-    let is_current = |build: &Check| is_up_to_date(build, results.commit(), options.carry_over);
+    let is_current = |build: &Check| is_up_to_date(build, results.commit(), carries_over);
     let pending = pending(checks, &selected, options, &results, is_current);
     println!("release-check: {} checks and builds remain on {}", pending.len(), results.commit());
     // If the run is interrupted, the next one must not carry over the checks that this one was asked to repeat.
@@ -150,6 +152,16 @@ fn run_checks(options: &Options, checks: &[Check]) -> Result<bool, Error> {
     println!("release-check: {}, after {minutes} minutes", write_report()?.verdict());
     println!("release-check: the report is {}", results.report_path().display());
     Ok(selected.iter().all(|check| results.passed_on(&check.name).is_some()))
+}
+
+/// Returns the text of the report at `path`. Another file is an error, because it would silently carry nothing over.
+fn read_report(path: &Path) -> Result<String, Error> {
+    let error = |source| Error::Report { path: path.to_owned(), source };
+    let text = fs::read_to_string(path).map_err(error)?;
+    if report::commit_of(&text).is_none() {
+        return Err(error(io::Error::other("the file is not a report of the release check")));
+    }
+    Ok(text)
 }
 
 /// Returns the checks of `selected` that have to run, and the builds that they need, in the order of `checks`.
@@ -299,6 +311,19 @@ mod tests {
         assert_eq!(names(&["a"], true), ["a"]);
         results::tests::record(&results, "a", true);
         assert_eq!(names(&["a", "b"], false), ["b"]);
+    }
+
+    #[test]
+    fn only_a_report_can_be_carried_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("report.md");
+        assert!(matches!(read_report(&path), Err(Error::Report { .. })));
+        fs::write(&path, "# Another page\n").unwrap();
+        assert!(matches!(read_report(&path), Err(Error::Report { .. })));
+
+        let text = Report::new(&results::tests::open(&dir, &["abc"]), [("a", false)].into_iter()).to_string();
+        fs::write(&path, &text).unwrap();
+        assert_eq!(read_report(&path).unwrap(), text);
     }
 
     #[test]

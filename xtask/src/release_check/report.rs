@@ -138,9 +138,14 @@ impl fmt::Display for Report {
     }
 }
 
+/// Returns the commit that the report `text` describes, or `None` if the text is not a report.
+pub(super) fn commit_of(text: &str) -> Option<&str> {
+    text.lines().find_map(|line| line.strip_prefix(TITLE))
+}
+
 /// Adds the rows of the report `text` to `results`. Rows of commits that are not ancestors are ignored.
 pub(super) fn import(text: &str, results: &mut Results) -> io::Result<()> {
-    let Some(reported) = text.lines().find_map(|line| line.strip_prefix(TITLE)) else { return Ok(()) };
+    let Some(reported) = commit_of(text) else { return Ok(()) };
     let mut section = "";
     for line in text.lines() {
         section = line.strip_prefix("## ").unwrap_or(section);
