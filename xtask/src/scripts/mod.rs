@@ -111,6 +111,11 @@ impl<'a> Tree<'a> {
 
     /// Runs `linter` on the file at `path`, and returns its findings if it fails.
     fn lint(&self, linter: Linter, path: &str) -> Result<Option<String>, Error> {
+        if linter == Linter::Tsc && Path::new(path).extension().is_none() {
+            return Ok(Some(
+                "tsc cannot read a file without an extension. Add `.js` to its name.".to_owned(),
+            ));
+        }
         let folder = Path::new(path).parent();
         let siblings =
             self.paths.iter().map(String::as_str).filter(|other| Path::new(other).parent() == folder);
@@ -147,8 +152,9 @@ fn findings(output: &str, is_exempt: impl Fn(&str) -> bool) -> Option<String> {
     let mut kept = String::new();
     let mut has_skipped = false;
     let mut is_skipping = false;
-    // Go precedes the findings of a package with a comment that names it.
-    for line in output.lines().filter(|line| !line.starts_with("# ")) {
+    // Go also names the package, and the modules that it fetches.
+    for line in output.lines().filter(|line| !line.starts_with("# ") && !line.starts_with("go: downloading "))
+    {
         if !line.starts_with(char::is_whitespace) {
             is_skipping = line.split_once([':', '(']).is_some_and(|(name, _)| is_exempt(name));
             has_skipped |= is_skipping;
@@ -222,7 +228,12 @@ mod tests {
     #[test]
     fn only_findings_in_exempt_files_are_dropped() {
         let findings = |output: &str| findings(output, |name| name.starts_with("old."));
-        assert_eq!(findings("# package\nold.go:1:2: unreachable code\nold.js(1,2): error\n  detail\n"), None);
+        assert_eq!(
+            findings(
+                "go: downloading a v1\n# package\nold.go:1:2: unreachable code\nold.js(1,2): error\n  detail\n"
+            ),
+            None
+        );
         assert_eq!(
             findings("old.go:1:2: a\nnew.go:1:2: b\n\tdetail\n").unwrap(),
             "new.go:1:2: b\n\tdetail\n"
