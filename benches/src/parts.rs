@@ -34,7 +34,7 @@ enum Kind {
 }
 
 /// All parts, with the comparisons first.
-static PARTS: [Part; 24] = [
+static PARTS: [Part; 23] = [
     Part {
         name: "throughput",
         question: "How fast is one member for each kind of request?",
