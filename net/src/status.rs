@@ -215,7 +215,7 @@ pub struct StoreReport {
     pub in_use_bytes: u64,
     /// The storage quota, or `None` if there is none.
     pub quota_bytes: Option<i64>,
-    /// Whether the store is growing towards its quota for lack of compaction. Version 0.1.0 does not report it.
+    /// Whether the store is growing towards its quota for lack of compaction.
     pub needs_compaction: bool,
 }
 
@@ -272,11 +272,9 @@ pub struct BackupReport {
     pub snapshot_unix_ms: u64,
     /// The place to which the backup is written, such as `s3://bucket/prefix`. It must contain no credentials.
     pub target: String,
-    /// The founding whose data the backup holds, in hexadecimal, or `0` if it is unknown. Version 0.1.0 sends none.
-    #[serde(default)]
-    pub founding_id: Option<String>,
+    /// The founding whose data the backup holds, in hexadecimal, or `0` if it is unknown.
+    pub founding_id: String,
     /// The highest revision in the target's backups of stores that have been restored, emptied or replaced, or 0.
-    #[serde(default)]
     pub abandoned_revision: i64,
 }
 

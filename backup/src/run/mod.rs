@@ -287,7 +287,7 @@ fn last_report(chain: &Chain, target: &Target) -> BackupReport {
         complete_until_unix_ms: chain.end.map_or(0, |end| end.complete.0 as u64),
         snapshot_unix_ms: chain.snapshots.last().map_or(0, |snapshot| snapshot.time.0 as u64),
         target: target.url().to_owned(),
-        founding_id: Some(format!("{:x}", chain.end.map_or(0, |end| end.founding_id))),
+        founding_id: format!("{:x}", chain.end.map_or(0, |end| end.founding_id)),
         abandoned_revision: 0,
     }
 }

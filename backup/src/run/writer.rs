@@ -539,7 +539,7 @@ impl Writer<'_> {
                 complete_until_unix_ms: (monitor.last_success.get() * 1000.0) as u64,
                 snapshot_unix_ms: (monitor.last_snapshot.get() * 1000.0) as u64,
                 target: target.url().to_owned(),
-                founding_id: Some(format!("{:x}", self.recorder.borrow().founding_id())),
+                founding_id: format!("{:x}", self.recorder.borrow().founding_id()),
                 abandoned_revision: self.abandoned_revision.get(),
             };
             let token = self.member.borrow().as_ref().and_then(Member::token);

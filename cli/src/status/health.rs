@@ -260,8 +260,6 @@ impl Survey {
         match report.refusal() {
             // A member of another founding never catches up.
             Some(Impairment::CatchingUp) if report.is_of_other_founding => None,
-            // The summary of version 0.1.0 does not mention lost data, but the peers know of the repair.
-            Some(Impairment::CatchingUp) => repairing.or(Some(Impairment::CatchingUp)),
             Some(refusal) => Some(refusal),
             None => health?.stuck.as_ref().map(Impairment::Stuck).or(repairing),
         }
@@ -611,15 +609,6 @@ mod tests {
     }
 
     #[test]
-    fn peers_reveal_the_repair_of_a_member_whose_summary_does_not() {
-        let mut survey = healthy();
-        survey.members[1].status =
-            closed(Some(HealthSummary { member_id: "2".into(), ..HealthSummary::default() }));
-        tell(&mut survey, 0, 2, Condition::Repairing);
-        assert_eq!(first_lines(&survey), ["Member m2 is repairing or verifying its data."]);
-    }
-
-    #[test]
     fn member_of_another_founding_is_neither_unstarted_nor_in_need_of_a_repair() {
         let starting = HealthSummary { member_id: "3".into(), is_starting: true, ..HealthSummary::default() };
         for status in [Err(NoStatus::NoUrl(NoClientUrl::NotStarted)), closed(Some(starting))] {
@@ -755,7 +744,7 @@ mod tests {
         assert_eq!(survey.compaction_warning(), None);
         page.store.needs_compaction = true;
         survey.add_page(0, page);
-        survey.add_page(1, serde_json::from_str(r#"{"kontiki_version": "0.1.0", "store": {}}"#).unwrap());
+        survey.add_page(1, StatusReport::default());
         assert!(survey.compaction_warning().unwrap().contains("--auto-compaction-retention"));
         assert!(survey.problems().is_empty());
         survey.members[2].status.as_mut().unwrap().errors = vec!["memberID:2 alarm:NOSPACE".into()];

@@ -53,10 +53,9 @@ impl BackupReports {
     }
 }
 
-/// Returns whether `received` is about a backup of `founding`. The reports of version 0.1.0 name none, and always count.
+/// Returns whether `received` is about a backup of `founding`.
 fn is_of(received: &ReceivedBackup, founding: Option<FoundingId>) -> bool {
-    let Some(text) = &received.report.founding_id else { return true };
-    let reported = u64::from_str_radix(text, 16).ok().and_then(FoundingId::decode);
+    let reported = u64::from_str_radix(&received.report.founding_id, 16).ok().and_then(FoundingId::decode);
     reported.is_some() && reported == founding
 }
 
@@ -67,10 +66,10 @@ mod tests {
     use super::*;
 
     /// Returns the state after reports with these foundings, revisions and abandoned revisions have arrived at time 0.
-    fn received(reports: &[(Option<&str>, i64, i64)]) -> BackupReports {
+    fn received(reports: &[(&str, i64, i64)]) -> BackupReports {
         let mut all = BackupReports::default();
         for &(founding, revision, abandoned_revision) in reports {
-            let founding_id = founding.map(str::to_owned);
+            let founding_id = founding.to_owned();
             let report =
                 BackupReport { founding_id, revision, abandoned_revision, ..BackupReport::default() };
             all.insert(ReceivedBackup { report, received_unix_ms: 0 });
@@ -81,28 +80,25 @@ mod tests {
     #[test]
     fn member_shows_only_the_backup_of_its_own_founding() {
         let shown = |all: &BackupReports, id| all.of(FoundingId::decode(id)).map(|own| own.report.revision);
-        let all = received(&[(Some("a"), 1, 0), (Some("a"), 2, 0), (Some("b"), 3, 0), (Some("0"), 4, 0)]);
+        let all = received(&[("a", 1, 0), ("a", 2, 0), ("b", 3, 0), ("0", 4, 0)]);
         assert_eq!([0xa, 0xb, 0xc, 0].map(|id| shown(&all, id)), [Some(2), Some(3), None, None]);
-        assert_eq!(shown(&received(&[(Some("not a number"), 5, 0)]), 0xa), None);
-        assert_eq!(shown(&received(&[(None, 5, 0)]), 0xa), Some(5));
+        assert_eq!(shown(&received(&[("not a number", 5, 0)]), 0xa), None);
     }
 
     #[test]
     fn revision_has_fallen_while_a_recent_report_shows_a_higher_one_of_another_history() {
         let own = FoundingId::decode(0xa);
-        for all in [received(&[(Some("a"), 9, 50)]), received(&[(Some("b"), 50, 0), (Some("a"), 9, 0)])] {
+        for all in [received(&[("a", 9, 50)]), received(&[("b", 50, 0), ("a", 9, 0)])] {
             assert_eq!(all.fallen_from(own, 49, 0), Some(50));
             assert_eq!(all.fallen_from(own, 50, 0), None);
             assert_eq!(all.fallen_from(own, 49, EVIDENCE_MS), None);
         }
-        for founding in [Some("a"), None] {
-            assert_eq!(received(&[(founding, 50, 0)]).fallen_from(own, 49, 0), None);
-        }
+        assert_eq!(received(&[("a", 50, 0)]).fallen_from(own, 49, 0), None);
     }
 
     #[test]
     fn number_of_reports_is_bounded() {
-        let all = received(&["1", "2", "3", "4", "5", "6"].map(|founding| (Some(founding), 1, 0)));
+        let all = received(&["1", "2", "3", "4", "5", "6"].map(|founding| (founding, 1, 0)));
         assert_eq!(all.0.len(), FOUNDINGS_MAX);
         assert!(all.of(FoundingId::decode(6)).is_some());
     }

@@ -397,12 +397,7 @@ impl Check {
 
     /// Returns the flag that lets the current store take over the target from one with the same cluster ID.
     fn new_store_flag(&mut self) -> Result<String> {
-        #[derive(prost::Message)]
-        struct FoundingRequest(#[prost(bool, tag = "1000")] bool);
-        #[derive(prost::Message)]
-        struct FoundingResponse(#[prost(fixed64, tag = "1000")] u64);
-        let status = self.source.client.call("/etcdserverpb.Maintenance/Status", &FoundingRequest(true));
-        match expect_ok::<FoundingResponse>(status)?.0 {
+        match self.source.client.founding_id()? {
             0 => self.new_cluster_flag(),
             id => Ok(format!("--new-cluster-id={id:x}")),
         }

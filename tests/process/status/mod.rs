@@ -102,12 +102,14 @@ fn login(address: SocketAddr, user: &str) -> Result<String> {
     token.with_context(|| format!("{user} cannot log in: {body}"))
 }
 
-fn backup_report(revision: i64, unix_ms: u64) -> Value {
+fn backup_report(founding_id: u64, revision: i64, unix_ms: u64) -> Value {
     json!({
         "revision": revision,
         "complete_until_unix_ms": unix_ms,
         "snapshot_unix_ms": unix_ms,
         "target": "s3://backups/prod",
+        "founding_id": format!("{founding_id:x}"),
+        "abandoned_revision": 0,
     })
 }
 
@@ -134,7 +136,7 @@ fn only_root_sees_the_report(binary: &Binary) -> Result<()> {
         report["store"]["keys"] == 1 && report["writes"]["count"] == 1
     })?;
 
-    let backup = backup_report(7, 1);
+    let backup = backup_report(Client::open(address)?.founding_id()?, 7, 1);
     let statuses = |address, token: &str| -> Result<[u16; 4]> {
         let status = |path, body| http(address, path, token, body).map(|(status, _)| status);
         let gets = [status("/status", None)?, status("/status/data", None)?, status("/status/config", None)?];

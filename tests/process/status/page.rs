@@ -104,7 +104,7 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
     browser.wait_for(&["etcdserver"])?;
     let post = format!(
         "{{ method: 'POST', headers: {{ 'Content-Type': 'application/json' }}, body: '{}' }}",
-        backup_report(1, 1)
+        backup_report(1, 1, 1)
     );
     for (path, options, is_allowed) in
         [("version", "{}", true), ("status/data", "{}", false), ("status/backup", &post, false)]
@@ -165,8 +165,7 @@ fn page_shows_another_founding_and_lost_data() -> Result<()> {
         assert!(!browser.text().to_lowercase().contains("unreachable"), "{}", browser.text());
     }
 
-    let mut foreign = backup_report(50, 1);
-    foreign["founding_id"] = "1".into();
+    let foreign = backup_report(1, 50, 1);
     http(addresses[0], "/status/backup", "", Some(&foreign))?;
     browser.wait_for(&["The revision has fallen from 50 to 1.", "No backup of this founding"])?;
 
@@ -235,6 +234,7 @@ fn watch_and_report(address: SocketAddr, is_done: &AtomicBool) -> Result<()> {
     for (_, prefix, ..) in CLIENTS {
         watch.create(watch_range(prefix, format!("{prefix}~")))?;
     }
+    let founding_id = Client::open(address)?.founding_id()?;
     let now_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
     let (started_ms, mut reported_ms, mut revision) = (now_ms(), 0, 0);
     while !is_done.load(Ordering::Relaxed) {
@@ -242,7 +242,7 @@ fn watch_and_report(address: SocketAddr, is_done: &AtomicBool) -> Result<()> {
         revision = header.map_or(revision, |header| header.revision);
         if now_ms() >= reported_ms + 1000 {
             reported_ms = now_ms();
-            let mut report = backup_report(revision, reported_ms);
+            let mut report = backup_report(founding_id, revision, reported_ms);
             report["snapshot_unix_ms"] = started_ms.into();
             http(address, "/status/backup", "", Some(&report))?;
         }

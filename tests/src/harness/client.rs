@@ -172,6 +172,20 @@ impl Client {
     pub fn status(&mut self) -> Reply<pb::StatusResponse> {
         self.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {})
     }
+
+    /// Returns the ID of the member's founding, or 0 if the server is etcd or the ID is still provisional.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the call of `Status` succeeds.
+    pub fn founding_id(&mut self) -> io::Result<u64> {
+        #[derive(Message)]
+        struct FoundingRequest(#[prost(bool, tag = "1000")] bool);
+        #[derive(Message)]
+        struct FoundingResponse(#[prost(fixed64, tag = "1000")] u64);
+        let status = self.call("/etcdserverpb.Maintenance/Status", &FoundingRequest(true));
+        Ok(expect_ok::<FoundingResponse>(status)?.0)
+    }
 }
 
 /// Decodes the response to a unary call.

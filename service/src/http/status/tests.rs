@@ -38,7 +38,8 @@ impl StatusBackend for FakeStatus {
 
 const ROOT: &str = "Authorization: root\r\n";
 const JSON: &str = "Content-Type: application/json\r\n";
-const REPORT: &str = r#"{"revision":7,"complete_until_unix_ms":2,"snapshot_unix_ms":1,"target":"/b"}"#;
+const REPORT: &str = r#"{"revision":7,"complete_until_unix_ms":2,"snapshot_unix_ms":1,"target":"/b",
+    "founding_id":"a","abandoned_revision":0}"#;
 const PROTECTED: [&str; 3] = ["GET /status/data", "GET /status/config", "POST /status/backup"];
 
 fn client_port() -> Port {
