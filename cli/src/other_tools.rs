@@ -1,4 +1,5 @@
-//! The advice for a command that only `etcdctl` or `etcdutl` has, such as `kontiki member list`.
+//! The advice for a command that only `etcdctl` or `etcdutl` has, such as `kontiki member list`, or that this program
+//! has under another name.
 //!
 //! `clap` would suggest the command with the most similar spelling, which for `compact` is `completion`. The advice does
 //! not repeat the arguments, because they may hold a password.
@@ -78,9 +79,19 @@ const RESTORE: &str = "\
 To restore a cluster that is down from its members, backups and snapshot files, see `kontiki help recover`.
 To bring deleted keys back into a running cluster, see `kontiki help undo`.";
 
+/// The guard files in existing data directories advise `kontiki utl rollback`.
+const UTL_ROLLBACK: &str = "\
+kontiki utl has no rollback command.
+Run `kontiki migrate rollback` with the same arguments.";
+
+const INTO_CLUSTER: &str = "\
+kontiki backup restore has no flag --into-cluster.
+Run `kontiki undo` with the other arguments. To set the keys back to the newest state of the backup, add
+--to-revision with the last revision that `kontiki backup list` shows.";
+
 const SNAPSHOT: &str = "\
 To save a snapshot, run `etcdctl snapshot save FILE`, which works with Kontiki.
-To restore or inspect one, run `kontiki utl snapshot restore FILE` or `kontiki utl snapshot status FILE`.";
+To inspect one, run `kontiki utl snapshot status FILE`. To restore one, see `kontiki help utl snapshot restore`.";
 
 /// Returns the message for `args` if they run a command of etcd's tools that `program` lacks, or ask for its help.
 /// `args[0]` is the program name.
@@ -94,6 +105,13 @@ pub(crate) fn advice(args: &[OsString], program: &Command) -> Option<String> {
     let utl = words.next_if_eq(&"utl").and_then(|name| program.find_subcommand(name));
     let word = words.next()?;
 
+    match (utl, word) {
+        (Some(_), "rollback") => return Some(UTL_ROLLBACK.to_owned()),
+        (None, "backup") if args.iter().any(|arg| arg == "--into-cluster") => {
+            return Some(INTO_CLUSTER.to_owned());
+        }
+        _ => {}
+    }
     if let Some((name, advice)) = NESTED.iter().find(|(name, _)| utl.is_none() && *name == word) {
         return Some(format!("kontiki has no {name} command.\n{advice}"));
     }
@@ -138,13 +156,16 @@ mod tests {
             ("--endpoints=a:1 help lease grant", "`etcdctl lease`"),
             ("check perf", "`etcdctl check`"),
             ("endpoint status", "`kontiki status`"),
-            ("snap restore f", "`kontiki utl snapshot restore FILE`"),
+            ("snap restore f", "`kontiki help utl snapshot restore`"),
             ("hashkv f", "`etcdutl hashkv COPY`"),
             ("utl hashkv f", "`etcdutl hashkv COPY`"),
             ("help utl defrag", "needs no defragmentation"),
             ("version", "`kontiki --version`"),
             ("help rollback", "`kontiki help migrate rollback`"),
             ("restore f", "`kontiki help recover`"),
+            ("utl rollback --etcd-version 3.6 /var/lib/etcd", "`kontiki migrate rollback`"),
+            ("help utl rollback", "`kontiki migrate rollback`"),
+            ("--user root:secret backup restore --from b --into-cluster --prefix a", "`kontiki undo`"),
         ] {
             let advice = advice_for(line).expect(line);
             assert!(advice.contains(expected) && !advice.contains("secret"), "{line}: {advice}");
@@ -160,7 +181,7 @@ mod tests {
         for name in program.find_subcommand("utl").unwrap().get_subcommands().map(Command::get_name) {
             assert_eq!(advice_for(&format!("utl {name}")), None, "{name}");
         }
-        for line in ["get member", "l", "utl check"] {
+        for line in ["get member", "l", "utl check", "migrate rollback", "put k -- --into-cluster"] {
             assert_eq!(advice_for(line), None, "{line}");
         }
         for (line, meant) in [("statsu", "'status'"), ("chec", "'check-config'"), ("utl ver", "'verify'")] {

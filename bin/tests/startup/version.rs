@@ -38,7 +38,6 @@ fn help_of_a_command_is_printed_wherever_other_flags_stand() {
     for (line, command) in [
         ("migrate prepare --name a --help", "migrate prepare"),
         ("migrate rollback --name a -h", "migrate rollback"),
-        ("utl rollback --name a --help", "migrate rollback"),
         ("--endpoints a:1 help get", "get"),
     ] {
         let output = Command::new(kontiki()).args(line.split(' ')).output().unwrap();

@@ -22,7 +22,6 @@ use crate::connection::{ConnectionArgs, ConnectionError};
 use crate::exit;
 use crate::new_file::NewFileError;
 use crate::output::printable;
-use crate::undo::UndoError;
 use crate::utl::restore::RestoreError;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -170,8 +169,6 @@ pub(crate) enum BackupError {
     Restore(#[from] RestoreError),
     #[error(transparent)]
     Cluster(#[from] CommandError),
-    #[error(transparent)]
-    Undo(#[from] UndoError),
     #[error(transparent)]
     FutureTime(#[from] FutureTime),
     #[error(

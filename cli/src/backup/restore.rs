@@ -13,7 +13,6 @@ use crate::backup_source::{IdentityArgs, describe_choice, parse_to_time, restore
 use crate::exit;
 use crate::new_file::{self, NewFile};
 use crate::output::note;
-use crate::undo::IntoClusterArgs;
 use crate::utl::restore::{NewMemberArgs, RestoreError};
 use crate::utl::summary;
 
@@ -60,7 +59,7 @@ pub(crate) struct RestoreArgs {
     snapshot_file: Option<PathBuf>,
 
     /// Replace the file of --snapshot-file if it exists
-    #[arg(long, requires = "snapshot_file", conflicts_with_all = ["NewMemberArgs", "into_cluster"])]
+    #[arg(long, requires = "snapshot_file", conflicts_with = "NewMemberArgs")]
     overwrite: bool,
 
     /// Start far above every revision that the backup has seen, and mark all earlier ones as compacted
@@ -71,23 +70,15 @@ pub(crate) struct RestoreArgs {
     auto_bump_revision: Option<bool>,
 
     /// Exit with status 0 even if the backup lacks the last change of users or roles before the point
-    #[arg(long, conflicts_with = "into_cluster")]
+    #[arg(long)]
     allow_older_users: bool,
 
     #[command(flatten)]
     member: NewMemberArgs,
-
-    #[command(flatten)]
-    live: IntoClusterArgs,
 }
 
 pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
-    if args.live.into_cluster {
-        let point = restore_point(args.to_revision, args.to_time)?;
-        return Ok(args.live.run(&args.from, &args.identities, args.chain, point)?);
-    }
-    let Rebuilt { chain, revision, may_lack_writes, is_outdated, may_have_older_users, .. } =
-        restore_all_keys(args)?;
+    let Rebuilt { chain, revision, may_lack_writes, is_outdated, may_have_older_users, .. } = restore(args)?;
     let point = format!("--chain {chain} --to-revision {revision}");
     let (missing, flags) =
         match (may_lack_writes || is_outdated, may_have_older_users && !args.allow_older_users) {
@@ -103,7 +94,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
     Ok(ExitCode::from(exit::PARTIAL))
 }
 
-fn restore_all_keys(args: &RestoreArgs) -> Result<Rebuilt, BackupError> {
+fn restore(args: &RestoreArgs) -> Result<Rebuilt, BackupError> {
     if let Some(path) = &args.snapshot_file {
         return write_snapshot(args, path);
     }

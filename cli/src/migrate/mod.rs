@@ -3,7 +3,7 @@
 
 mod check;
 mod prepare;
-pub(crate) mod rollback;
+mod rollback;
 
 use std::process::ExitCode;
 

@@ -1,5 +1,4 @@
 //! `kontiki migrate rollback`, which gives the data directory of a stopped member to etcd.
-//! `kontiki utl rollback` is another name for it.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -167,21 +166,16 @@ fn describe_outcome(outcome: &RollbackOutcome, settings: &RollbackSettings<'_>) 
 mod tests {
     use super::*;
     use crate::tests::parse_line;
-    use crate::{Command, migrate, utl};
+    use crate::{Command, migrate};
 
     #[test]
-    fn command_has_the_same_arguments_under_migrate_and_utl() {
-        for parent in ["migrate", "utl"] {
-            let args = match parse_line(&format!("{parent} rollback --etcd-version 3.6 --dry-run --name a")) {
-                Ok(
-                    Command::Migrate(migrate::Command::Rollback(args))
-                    | Command::Utl(utl::Command::Rollback(args)),
-                ) => args,
-                other => panic!("{other:?}"),
-            };
-            assert_eq!((args.etcd_version, args.dry_run), (Some(EtcdVersion::V3_6), true), "{parent}");
-            assert_eq!(args.flags, ["--name", "a"], "{parent}");
-        }
+    fn own_options_may_precede_the_flags_of_the_server() {
+        let args = match parse_line("migrate rollback --etcd-version 3.6 --dry-run --name a") {
+            Ok(Command::Migrate(migrate::Command::Rollback(args))) => args,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!((args.etcd_version, args.dry_run), (Some(EtcdVersion::V3_6), true));
+        assert_eq!(args.flags, ["--name", "a"]);
     }
 
     #[test]

@@ -1,12 +1,10 @@
 //! The flags of `kontiki undo`, which become a [`Request`].
-//!
-//! `kontiki backup restore --into-cluster` is an older form of the command. It still works, but the help omits it.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use ::backup::{RestorePoint, Time};
-use clap::{Arg, Args, value_parser};
+use clap::{Args, value_parser};
 
 use super::Request;
 use super::deletions::Choice;
@@ -35,11 +33,7 @@ Examples:
   Get an overwritten value back:
     kontiki undo --exact-key /app/config --to-revision 4710";
 
-/// The arguments of `kontiki backup restore` for a data directory or a file, which always gets all keys.
-const OTHER_DESTINATIONS: [&str; 3] = ["NewMemberArgs", "snapshot_file", "auto_bump_revision"];
-
 #[derive(Debug, Args)]
-#[command(mut_group("selected", |group| group.required(true)))]
 #[command(mut_arg("delete_new_keys", |flag| flag.requires("point")))]
 pub(crate) struct UndoArgs {
     #[command(flatten)]
@@ -110,50 +104,6 @@ pub(crate) fn run(args: &UndoArgs) -> Result<ExitCode, UndoError> {
     .run()
 }
 
-#[derive(Debug, Args)]
-#[command(next_help_heading = INTO_CLUSTER_HEADING)]
-#[command(mut_args(hide_if_for_cluster))]
-#[command(mut_group("Selection", |flags| flags.requires("into_cluster").conflicts_with_all(OTHER_DESTINATIONS)))]
-#[command(mut_group("Options", |flags| flags.requires("into_cluster").conflicts_with_all(OTHER_DESTINATIONS)))]
-pub(crate) struct IntoClusterArgs {
-    /// Write the selected keys to the cluster at --endpoints, instead of creating a data directory
-    #[arg(long, requires = "selected", conflicts_with_all = OTHER_DESTINATIONS)]
-    pub(crate) into_cluster: bool,
-
-    #[command(flatten)]
-    selection: Selection,
-
-    #[command(flatten)]
-    options: Options,
-
-    #[command(flatten)]
-    connection: ConnectionArgs,
-}
-
-impl IntoClusterArgs {
-    /// Sets the selected keys back to `point` of the backup at `url`.
-    pub(crate) fn run(
-        &self,
-        url: &str,
-        identities: &IdentityArgs,
-        chain: Option<u32>,
-        point: RestorePoint,
-    ) -> Result<ExitCode, UndoError> {
-        let IntoClusterArgs { selection, connection, .. } = self;
-        let source = Source::Backup { url, identities, chain };
-        Request { source, point: Some(point), deleted_at: None, selection, options: self.options, connection }
-            .run()
-    }
-}
-
-const INTO_CLUSTER_HEADING: &str = "Restore into a running cluster";
-
-/// Hides the flags of [`IntoClusterArgs`], which include those of the connection.
-fn hide_if_for_cluster(flag: Arg) -> Arg {
-    let is_for_cluster = matches!(flag.get_help_heading(), Some(INTO_CLUSTER_HEADING | "Connection"));
-    if is_for_cluster { flag.hide(true) } else { flag }
-}
-
 #[cfg(test)]
 mod tests {
     use crate::tests::parse_line;
@@ -171,25 +121,9 @@ mod tests {
             "--delete-new-keys",
             "--chain 1",
             "--identity file",
+            "--prefix=",
         ] {
             assert!(!is_valid(&format!("--prefix a {flags}")), "{flags}");
-        }
-    }
-
-    #[test]
-    fn no_flag_is_ignored_and_the_keys_have_no_default() {
-        let is_valid = |flags: &str| parse_line(&format!("backup restore --from x {flags}")).is_ok();
-        assert!(is_valid("--into-cluster --to-revision 5 --prefix a --prefix b --exact-key c"));
-        assert!(is_valid("--into-cluster --prefix a"));
-        for flags in ["--to-revision 5", "--to-revision 5 --prefix="] {
-            assert!(!is_valid(&format!("--into-cluster {flags}")), "{flags}");
-        }
-        for flag in
-            ["--prefix a", "--kubernetes-namespace a", "--dry-run", "--ignore-quota", "--into-cluster"]
-        {
-            for other in ["", "--data-dir d", "--snapshot-file f", "--auto-bump-revision"] {
-                assert!(!is_valid(&format!("--to-revision 5 {flag} {other}")), "{flag} {other}");
-            }
         }
     }
 }

@@ -86,11 +86,6 @@ pub(crate) enum UndoError {
          with `kontiki history KEY --from URL` and give --to-revision, or restore with --only-missing"
     )]
     UncertainTime,
-    #[error(
-        "nothing was written, because the newest state cannot be restored. To write the older one, give \
-         --chain {chain} --to-revision {revision}"
-    )]
-    Outdated { chain: u32, revision: i64 },
     #[error("the NOSPACE alarm is active, so the cluster would reject the keys")]
     Alarm,
     #[error("{cause}\n{remedy}")]

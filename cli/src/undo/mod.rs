@@ -34,7 +34,7 @@ use ::backup::RestorePoint;
 use client::Client;
 
 use self::advice::{Advice, Omissions};
-pub(crate) use self::args::{EXAMPLES, IntoClusterArgs, UndoArgs, run};
+pub(crate) use self::args::{EXAMPLES, UndoArgs, run};
 use self::cluster_history::Cluster;
 use self::deletions::{Choice, Deletions};
 pub(crate) use self::error::UndoError;

@@ -17,7 +17,7 @@ use crate::kv::{KeyRange, Pages};
 use crate::output::Progress;
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("selected").multiple(true))]
+#[command(group = clap::ArgGroup::new("selected").multiple(true).required(true))]
 pub(super) struct Selection {
     /// Restore the keys that start with this prefix; may be repeated
     #[arg(long, group = "selected", value_parser = OsStringValueParser::new().try_map(parse_key))]

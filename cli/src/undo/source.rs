@@ -168,9 +168,6 @@ async fn read_backup_at(
     };
     print(describe_choice(&rebuilt))?;
     warn_of_all(&rebuilt.warnings);
-    if rebuilt.is_outdated {
-        return Err(UndoError::Outdated { chain: rebuilt.chain, revision: rebuilt.revision });
-    }
     let extract = Extract::of_rebuilt(target, &rebuilt, &file, filter, &mut show_progress()).await?;
     Ok(SourceContents { extract, point: Some(rebuilt.revision), may_lack_writes: rebuilt.may_lack_writes })
 }

@@ -16,7 +16,6 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use crate::exit;
-use crate::migrate::rollback;
 use crate::output::print_report;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -40,15 +39,6 @@ pub(crate) enum Command {
     /// Work with snapshot files that were saved from etcd or Kontiki.
     #[command(subcommand, verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Snapshot(SnapshotCommand),
-
-    /// Give the data directory of a stopped member to etcd.
-    ///
-    /// This is another name for "kontiki migrate rollback", whose help describes the command.
-    #[command(
-        verbatim_doc_comment,
-        after_help = "Example:\n  kontiki utl rollback --etcd-version 3.6 --data-dir /var/lib/etcd"
-    )]
-    Rollback(rollback::RollbackArgs),
 
     /// Delete the files of etcd that an import has kept in the data directory of a stopped member.
     ///
@@ -100,8 +90,6 @@ pub(crate) enum UtlError {
     Status(#[from] status::StatusError),
     #[error(transparent)]
     Import(#[from] server::migration::import::ImportError),
-    #[error(transparent)]
-    Rollback(#[from] rollback::RollbackToolError),
 }
 
 /// The text that a command prints, and how it has ended.
@@ -135,7 +123,6 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
         Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?,
         Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?,
         Command::Verify(dirs) => verify::run(&dirs)?,
-        Command::Rollback(args) => return Ok(rollback::run(args)?),
         Command::DeleteEtcdFiles(dirs) => import::delete_etcd_files(&dirs)?.into(),
     };
     let is_printed = print_report(&report.text);

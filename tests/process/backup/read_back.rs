@@ -77,12 +77,12 @@ fn chain_that_has_lost_its_snapshot_is_never_taken_for_a_whole_backup() -> Resul
     let file = format!("--snapshot-file={}", text(&scratch.path().join("restored.db")));
     let endpoints = format!("--endpoints={}", check.cluster.clients()[0]);
     for (args, status, part) in [
-        (&["verify"][..], 3, "has no snapshot yet"),
-        (&["restore", &file], 3, "has no snapshot yet"),
-        (&["restore", &file, "--overwrite", "--chain=1"], 0, "Saved revision"),
-        (&["restore", "--into-cluster", "--prefix=s", "--yes", &endpoints], 1, "give --chain 1"),
+        (&["backup", "verify"][..], 3, "has no snapshot yet"),
+        (&["backup", "restore", &file], 3, "has no snapshot yet"),
+        (&["backup", "restore", &file, "--overwrite", "--chain=1"], 0, "Saved revision"),
+        (&["undo", "--prefix=s", "--yes", &endpoints], 1, "Only chain 1 is read"),
     ] {
-        let result = check.tool.run(&[&["backup"], args, &["--from", &url]].concat(), PROGRESS_TIMEOUT)?;
+        let result = check.tool.run(&[args, &["--from", &url]].concat(), PROGRESS_TIMEOUT)?;
         let output = result.output.join("\n");
         assert!(result.status.code() == Some(status) && output.contains(part), "{args:?}: {output}");
     }

@@ -321,8 +321,10 @@ fn check_after_import(
     round: Round,
     calls: &[Call],
 ) -> Result<()> {
-    for (command, code) in [("rollback", 1), ("delete-etcd-files", 0), ("verify", 0)] {
-        let mut args = vec!["utl".into(), command.into(), site.data_dir().display().to_string()];
+    for (group, command, code) in
+        [("migrate", "rollback", 1), ("utl", "delete-etcd-files", 0), ("utl", "verify", 0)]
+    {
+        let mut args = vec![group.into(), command.into(), site.data_dir().display().to_string()];
         args.extend(round.has_wal_dir.then(|| wal_flag(&site)));
         run_tool(binary, &args, code)?;
     }

@@ -1,5 +1,4 @@
-//! Gives the data directory of a stopped Kontiki member to etcd, with `kontiki utl rollback`. Every release has that
-//! name for `kontiki migrate rollback`.
+//! Gives the data directory of a stopped Kontiki member to etcd, with `kontiki migrate rollback`.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(900);
 /// Fails with the output of the command unless its exit status is 0.
 pub fn roll_back(subject: &Binary, etcd: &Binary, flags: &[String]) -> Result<()> {
     let version = minor_version(etcd)?;
-    let mut args = vec!["utl", "rollback", "--etcd-version", &version];
+    let mut args = vec!["migrate", "rollback", "--etcd-version", &version];
     args.extend(flags.iter().chain(&subject.flags).map(String::as_str));
     let exit = subject.run(&args, TIMEOUT)?;
     ensure!(exit.status.success(), "{args:?} ended with {}:\n{}", exit.status, exit.output.join("\n"));

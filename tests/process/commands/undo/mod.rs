@@ -1,4 +1,4 @@
-//! Checks the commands that find and undo a mistake: `history`, `undo` and `backup restore --into-cluster`.
+//! Checks the commands that find and undo a mistake: `history` and `undo`.
 
 mod advice;
 mod kubernetes;
@@ -65,11 +65,7 @@ impl<'a> Setup<'a> {
         assert!(backup.wait_for_line("saved a snapshot", HANG_TIMEOUT), "{:?}", backup.lines());
         self.run(lines)?;
         backup.terminate()?;
-        Ok(format!(
-            "backup restore {} --to-revision {} --into-cluster",
-            self.backup_flags(),
-            self.shell.revision()?
-        ))
+        Ok(format!("undo {} --to-revision {}", self.backup_flags(), self.shell.revision()?))
     }
 
     /// Saves a snapshot file, and returns the flag that reads it.
@@ -226,7 +222,7 @@ fn backup_has_the_last_values_and_a_point_names_what_it_lacks() -> Result<()> {
 
     let flags = format!("{} --prefix k --yes", setup.backup_flags());
     shell
-        .kontiki(&format!("backup restore {flags} --into-cluster --to-revision 4 --dry-run"))?
+        .kontiki(&format!("undo {flags} --to-revision 4 --dry-run"))?
         .exits_partially_with("written later):\n  klast\n  klate\n")
         .mentions("before the last deletion):\n  ka\n")
         .mentions("is overwritten):\n  kb\n")
@@ -279,8 +275,7 @@ fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
 
     shell.kontiki(&format!("{restore} --yes --delete-new-keys"))?.exits_partially_with("skips 2 keys");
     assert_eq!(setup.contents("''")?, "ka 2 kb 1 kc 1 kd 1 ke 3");
-    // Without a point, the newest state is restored.
-    let restore = format!("backup restore {} --into-cluster --prefix ka", setup.backup_flags());
+    let restore = format!("{command} --prefix ka");
     shell.kontiki(&restore)?.succeeds().mentions("nothing to change");
 
     setup.run(&["del ka"])?;
@@ -475,7 +470,7 @@ fn time_at_which_the_backup_was_not_running_only_brings_back_missing_keys() -> R
     thread::sleep(Duration::from_secs(7));
     let (flags, now) = (setup.backup_flags(), Command::new("date").args(["-u", "+%FT%TZ"]).output()?.stdout);
     let now = str::from_utf8(&now)?.trim();
-    let restore = format!("backup restore {flags} --to-time {now} --into-cluster --prefix k --yes");
+    let restore = format!("undo {flags} --to-time {now} --prefix k --yes");
     setup.shell.kontiki(&restore)?.fails_with("would undo them");
     setup.shell.kontiki(&format!("{restore} --only-missing"))?.exits_partially_with("may be missing");
     assert_eq!(setup.contents("k")?, "ka 2 kb 1");

@@ -127,7 +127,7 @@ fn prepared_and_unprepared_members_are_switched_after_changes_of_leader_and_memb
 
         switch.cluster.kill(0)?;
         let data_dir = switch.cluster.members()[0].dir().join("data").display().to_string();
-        run_tool(&switch.subject, &["utl".into(), "rollback".into(), data_dir], 0)?;
+        run_tool(&switch.subject, &["migrate".into(), "rollback".into(), data_dir], 0)?;
         switch.restart_etcd(0)?;
         commands[0] = switch.follow(0)?;
         let workload = Workload::start(&switch.cluster.clients(), mix, clients, 2);
