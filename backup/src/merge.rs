@@ -45,20 +45,10 @@ pub(crate) enum MergeError {
 pub(crate) struct Contents {
     /// The revision of the last row, from which `--bump-revision` counts.
     pub last_row_revision: i64,
-    /// Whether kube-apiserver has written some of the keys.
-    pub is_kubernetes: bool,
     /// Whether the snapshot had a CORRUPT alarm.
     pub had_corrupt_alarm: bool,
     /// The number of leases whose TTL is unknown.
     pub unknown_leases: usize,
-}
-
-impl Contents {
-    fn add_row(&mut self, revision: i64, key: &[u8]) {
-        self.last_row_revision = revision;
-        // kube-apiserver writes the second key whatever its prefix is.
-        self.is_kubernetes |= key.starts_with(b"/registry/") || key == b"compact_rev_key";
-    }
 }
 
 /// A snapshot file that is being written.
@@ -91,7 +81,7 @@ impl<'a> Merger<'a> {
         let (mut keys, mut contents, mut buckets) = (TreeWriter::new(), Contents::default(), BTreeMap::new());
         base.for_each_row("key", |row, value| {
             let revision = RowKey::parse(row).map_or(0, |(main, ..)| main.0);
-            contents.add_row(revision, wire::KeyValue::parse(value).unwrap_or_default().key);
+            contents.last_row_revision = revision;
             keys.push(&mut pages, row, value);
             if pages.out.len() >= WRITE_BYTES {
                 progress(pages.next * PAGE_SIZE as u64);
@@ -137,7 +127,7 @@ impl<'a> Merger<'a> {
             };
             self.keys.push(&mut self.pages, &RowKey::new(Revision(kv.mod_revision), sub, is_delete), &value);
             write_pages(self.file, &mut self.pages, WRITE_BYTES)?;
-            self.contents.add_row(kv.mod_revision, &kv.key);
+            self.contents.last_row_revision = kv.mod_revision;
             let previous = self.attached.remove(&kv.key[..]);
             if !is_delete && kv.lease != 0 {
                 let earlier_ttl = previous.filter(|(lease, _)| *lease == kv.lease).and_then(|(_, ttl)| ttl);

@@ -40,8 +40,6 @@ pub struct Rebuilt {
     pub last_row_revision: i64,
     /// The highest revision that any chain of the target has reached. Clients may have seen it.
     pub highest_revision: i64,
-    /// Whether kube-apiserver has written some of the keys.
-    pub is_kubernetes: bool,
     /// Whether the point is a time at which the backup was behind, so that earlier writes may be missing.
     pub may_lack_writes: bool,
     /// Whether the point is the newest state, and the target shows that there was a newer one than that of the file.
@@ -167,7 +165,6 @@ pub async fn rebuild(
         same_point: if differs { point } else { RestorePoint::Revision(revision) },
         last_row_revision: contents.last_row_revision,
         highest_revision: chains.iter().map(Chain::highest_revision).max().unwrap_or(revision),
-        is_kubernetes: contents.is_kubernetes,
         may_lack_writes,
         is_outdated,
         may_have_older_users,

@@ -88,6 +88,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
@@ -335,7 +336,17 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
 
 fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Command, clap::Error> {
     let matches = help::attach(Cli::command()).try_get_matches_from(args)?;
-    Ok(Cli::from_arg_matches(&matches)?.command)
+    let command = Cli::from_arg_matches(&matches)?.command;
+    let usage_error = match &command {
+        Command::Backup(backup::Command::Restore(args)) => {
+            args.usage_error().map(|message| (ErrorKind::ArgumentConflict, message))
+        }
+        Command::Utl(utl::Command::Snapshot(utl::SnapshotCommand::Restore(args))) => {
+            args.usage_error().map(|message| (ErrorKind::MissingRequiredArgument, message))
+        }
+        _ => None,
+    };
+    usage_error.map_or(Ok(command), |(kind, message)| Err(clap::Error::raw(kind, message)))
 }
 
 fn print_completion(shell: Shell) -> Result<ExitCode, CommandError> {

@@ -2,8 +2,6 @@
 
 use std::fs;
 
-use clap::error::ErrorKind;
-
 use super::*;
 
 /// Parses `line`, which holds the arguments after the program name.

@@ -89,9 +89,9 @@ check_manifests() {
   validate --values tests/deploy/all-values.yaml --set=restore.{running=true,token=a,time=2026-01-31T12:00:00Z}
   local restore=(--set restore.running=true,restore.token=a,backup.url=s3://a)
   validate "${restore[@]}" --set restore.autoBumpRevision=null
-  grep -q -e --auto-bump-revision "$scratch/rendered" || fail "the values of an earlier chart keep the revision"
+  grep -q -e '--auto-bump-revision$' "$scratch/rendered" || fail "the values of an earlier chart keep the revision"
   validate "${restore[@]}" --set restore.autoBumpRevision=false
-  ! grep -e --auto-bump-revision "$scratch/rendered" || fail "restore.autoBumpRevision cannot be turned off"
+  grep -q -e --auto-bump-revision=false "$scratch/rendered" || fail "restore.autoBumpRevision cannot be turned off"
   mkdir -p "$scratch/parent/charts"
   cp -r "$chart" "$scratch/parent/charts/kontiki"
   echo '{apiVersion: v2, name: parent, version: 1.0.0,

@@ -310,7 +310,8 @@ pub(crate) fn assert_kept(binary: &Binary, kept: &Path, key: &str) -> Result<()>
     let site = Site::new("kept")?;
     let [kept, file, data] =
         [kept, &kept.with_extension("db"), &site.data_dir()].map(|path| path.display().to_string());
-    for args in [&["export", &kept, &file][..], &["restore", &file, "--data-dir", &data]] {
+    for args in [&["export", &kept, &file][..], &["restore", &file, "--data-dir", &data, "--bump-revision=0"]]
+    {
         let exit = binary.run(&[&["utl", "snapshot"], args].concat(), HANG_TIMEOUT)?;
         assert!(exit.status.success(), "{exit:?}");
     }

@@ -193,7 +193,9 @@ fn restore_with(
         format!("--initial-cluster={}", initial.join(",")),
         format!("--initial-advertise-peer-urls=http://{}", member.addrs.peer),
     ];
-    let args = [&["utl", "snapshot", "restore"], flags, &args.each_ref().map(String::as_str)].concat();
+    let args =
+        [&["utl", "snapshot", "restore", "--bump-revision=0"], flags, &args.each_ref().map(String::as_str)]
+            .concat();
     let exit = binary.run(&args, HANG_TIMEOUT)?;
     assert!(exit.status.success(), "{exit:?}");
     Ok(())

@@ -398,7 +398,8 @@ impl EtcdTools {
 
 /// Restores `file` into a new data directory and starts `binary` on it.
 ///
-/// The restore is done by `tool`, with `subcommand` placed before the arguments that `etcdutl` would take.
+/// The restore is done by `tool`, with `subcommand` placed before the arguments that `etcdutl` would take. It keeps
+/// the revisions, unless `flags` have another `--bump-revision`.
 pub(crate) fn restore(
     binary: &Binary,
     tool: &Binary,
@@ -412,7 +413,7 @@ pub(crate) fn restore(
     let data = format!("--data-dir={}", site.data_dir().display());
     let cluster = format!("--initial-cluster=m0={peer}");
     let advertise = format!("--initial-advertise-peer-urls={peer}");
-    let args = ["snapshot", "restore", &file, "--name=m0", &data, &cluster, &advertise];
+    let args = ["snapshot", "restore", &file, "--name=m0", &data, &cluster, &advertise, "--bump-revision=0"];
     let exit = tool.run(&[subcommand, &args, flags].concat(), RESTORE_TIMEOUT)?;
     assert!(exit.status.success(), "{} {args:?}: {:?}", tool.name, exit.output);
     Ok(Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?)

@@ -78,7 +78,7 @@ fn lost_output_is_a_failure_unless_the_command_has_changed_something() {
     server.stop();
     for (line, code) in [
         ("utl snapshot export data saved.db", 3),
-        ("utl snapshot restore saved.db --data-dir=restored", 3),
+        ("utl snapshot restore saved.db --data-dir=restored --bump-revision=0", 3),
         ("utl snapshot status saved.db", 1),
         ("utl verify data", 1),
         ("check-config", 1),

@@ -141,10 +141,8 @@ fn plain_and_encrypted_backups_are_restored() {
         for target in ["backup", "encrypted-backup"] {
             let dir = unpack(&fixture);
             run(&dir, &["backup", "verify", "--from", target, "--identity", IDENTITY]);
-            run(
-                &dir,
-                &["backup", "restore", "--from", target, "--identity", IDENTITY, "--data-dir", "restored"],
-            );
+            let flags = ["--identity", IDENTITY, "--data-dir=restored", "--bump-revision=0"];
+            run(&dir, &[&["backup", "restore", "--from", target][..], &flags].concat());
             check_recorded_reads(&fixture, &start(&dir.path().join("restored")), true);
         }
     }

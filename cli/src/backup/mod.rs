@@ -95,6 +95,10 @@ pub(crate) enum Command {
     /// --initial-cluster-token. A data directory is never overwritten. TMPDIR needs room for two
     /// snapshots.
     ///
+    /// A data directory starts far above every revision that the backup has seen, with all earlier ones
+    /// compacted, so that watchers read their keys again. --bump-revision 0 keeps the revisions and
+    /// the history instead, for a copy that no client of the old cluster will use.
+    ///
     /// To bring some keys back while the cluster keeps running, use "kontiki undo".
     #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Restore(Box<restore::RestoreArgs>),
@@ -173,9 +177,9 @@ pub(crate) enum BackupError {
     FutureTime(#[from] FutureTime),
     #[error(
         "with this --bump-revision, the cluster would start at revision {start}, but the backup shows that clients \
-         may have seen revision {highest}. They would miss changes without noticing. Replace --bump-revision and \
-         --mark-compacted with --auto-bump-revision. If the other members have been restored and are serving \
-         already, start this one with an empty data directory and --initial-cluster-state=existing instead"
+         may have seen revision {highest}. They would miss changes without noticing. Leave out --bump-revision, \
+         --mark-compacted and any --auto-bump-revision=false. If the other members have been restored and are \
+         serving already, start this one with an empty data directory and --initial-cluster-state=existing instead"
     )]
     BumpTooSmall { start: i64, highest: i64 },
     #[error("{0} holds no backup. Check the URL, or start `kontiki backup run`")]

@@ -63,10 +63,10 @@ pub(crate) struct RestoreArgs {
     overwrite: bool,
 
     /// Start far above every revision that the backup has seen, and mark all earlier ones as compacted
-    /// (default: true for the data of Kubernetes)
+    /// (default: true, unless --bump-revision is given)
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", hide_possible_values = true)]
-    #[arg(conflicts_with_all = ["bump_revision", "mark_compacted", "snapshot_file"])]
+    #[arg(conflicts_with = "snapshot_file")]
     auto_bump_revision: Option<bool>,
 
     /// Exit with status 0 even if the backup lacks the last change of users or roles before the point
@@ -75,6 +75,19 @@ pub(crate) struct RestoreArgs {
 
     #[command(flatten)]
     member: NewMemberArgs,
+}
+
+impl RestoreArgs {
+    /// Returns the message for a conflict that depends on the value of a flag, which `clap` cannot check. The Helm chart
+    /// gives `--auto-bump-revision=false` together with the operator's `--bump-revision`.
+    pub(crate) fn usage_error(&self) -> Option<&'static str> {
+        let conflicts = self.auto_bump_revision == Some(true) && self.member.bump_revision.is_some();
+        conflicts.then_some("--auto-bump-revision cannot be used with --bump-revision. Leave out one of them")
+    }
+
+    fn bumps_automatically(&self) -> bool {
+        self.auto_bump_revision.unwrap_or(self.member.bump_revision.is_none())
+    }
 }
 
 pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
@@ -108,7 +121,7 @@ fn restore(args: &RestoreArgs) -> Result<Rebuilt, BackupError> {
             member.cluster_id()
         ));
     }
-    let is_automatic = member.bump_revision == 0 && args.auto_bump_revision.unwrap_or(rebuilt.is_kubernetes);
+    let is_automatic = args.bumps_automatically();
     if is_automatic {
         member.bump_revision = rebuilt.safe_bump();
         let highest = rebuilt.highest_revision;
@@ -133,11 +146,10 @@ fn restore(args: &RestoreArgs) -> Result<Rebuilt, BackupError> {
             RestorePoint::Time(time) => format!("--to-time {time}"),
             _ => format!("--to-revision {}", rebuilt.revision),
         };
-        let bump =
-            if is_automatic { format!(" --bump-revision {bump} --mark-compacted") } else { String::new() };
+        let bump = format!("--bump-revision {bump}{}", if bump > 0 { " --mark-compacted" } else { "" });
         let chain = rebuilt.chain;
         print(format_args!(
-            "To restore the same state on other members, use --chain {chain} {point}{bump}."
+            "To restore the same state on other members, use --chain {chain} {point} {bump}."
         ))?;
     }
     Ok(rebuilt)
@@ -184,6 +196,27 @@ mod tests {
     use clap::error::ErrorKind;
 
     use crate::tests::parse_line;
+    use crate::{Command, backup};
+
+    #[test]
+    fn revision_is_raised_unless_the_operator_has_chosen_otherwise() {
+        for (flags, expected) in [
+            ("", true),
+            ("--to-revision 5", true),
+            ("--auto-bump-revision", true),
+            ("--auto-bump-revision=false", false),
+            ("--bump-revision 0", false),
+            ("--bump-revision 9 --mark-compacted", false),
+            ("--auto-bump-revision=false --bump-revision 9 --mark-compacted", false),
+        ] {
+            match parse_line(&format!("backup restore --from x {flags}")).expect(flags) {
+                Command::Backup(backup::Command::Restore(args)) => {
+                    assert_eq!(args.bumps_automatically(), expected, "{flags}")
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+    }
 
     #[test]
     fn flags_that_contradict_each_other_are_rejected() {
@@ -191,6 +224,7 @@ mod tests {
             "--to-revision 5 --to-time 2026-03-01",
             "--snapshot-file a --data-dir b",
             "--auto-bump-revision --bump-revision 9",
+            "--auto-bump-revision --bump-revision 0",
         ] {
             let error = parse_line(&format!("backup restore --from x {flags}")).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::ArgumentConflict, "{flags}");

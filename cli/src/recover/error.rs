@@ -63,7 +63,7 @@ pub(crate) enum RecoverError {
     Snapshot(PathBuf, read::Error),
     #[error(
         "{0} is neither a summary nor a snapshot file with a hash. If it is a copy of etcd's member/snap/db, restore \
-         it with `kontiki utl snapshot restore --skip-hash-check`"
+         it with --skip-hash-check and --bump-revision, as `kontiki help utl snapshot restore` describes"
     )]
     NoHash(PathBuf),
     #[error(transparent)]

@@ -22,7 +22,8 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki utl verify /var/lib/kontiki/data
   kontiki utl snapshot export /var/lib/kontiki/data backup.db
-  kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data";
+  kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data \\
+    --bump-revision 1000000000 --mark-compacted";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -55,6 +56,10 @@ pub(crate) enum SnapshotCommand {
     /// The snapshot may come from etcd or from Kontiki, and the flags are those of etcdutl. To
     /// restore several members, restore the same file on each, with the same --initial-cluster and
     /// --initial-cluster-token. Existing data is never overwritten.
+    ///
+    /// --bump-revision is required, because a client that has seen a later revision than the new
+    /// cluster has would miss changes. Give more than the number of revisions since the snapshot, or 0
+    /// for a planned move. "kontiki recover" chooses the revision for you.
     #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Restore(Box<restore::RestoreArgs>),
 

@@ -1,7 +1,7 @@
 //! `kontiki utl snapshot restore`: the equivalent of `etcdutl snapshot restore` for a Kontiki data directory.
 //!
-//! The flags are those of `etcdutl`. The ones that describe the new member are also server flags, so they
-//! are passed to the server's parser and get the same defaults and checks as on a first start.
+//! The flags are those of `etcdutl`, but `--bump-revision` is required. The ones that describe the new member are also
+//! server flags, so they are passed to the server's parser and get the same defaults and checks as on a first start.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,17 +25,32 @@ use crate::output::note;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  Restore a single-member cluster:
+  Move a single-member cluster whose clients stopped writing before the snapshot:
     kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data \\
-      --initial-cluster-token restore-1
+      --initial-cluster-token restore-1 --bump-revision 0
 
-  Restore the first of three members:
+  Restore the first of three members, which had fewer than a billion revisions after the snapshot:
     kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data --name m1 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380 \\
       --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380 \\
-      --initial-cluster-token restore-1
+      --initial-cluster-token restore-1 --bump-revision 1000000000 --mark-compacted
 
 For every restore, choose a token that the cluster has never had, and use it on all members.";
+
+/// A snapshot does not show how far its cluster went afterwards, so no default for `--bump-revision` is safe.
+const MISSING_BUMP: &str = "\
+--bump-revision is required. A client that has seen a later revision than the restored cluster has
+would miss changes without an error, and the snapshot does not show how far its cluster went.
+Add one of these, with the same value on every member:
+  --bump-revision N --mark-compacted
+      starts N revisions later, and makes watchers read their keys again. N must exceed the number of
+      revisions since the snapshot, including the bump of any restore since then. 1000000000 covers a
+      week of 1,500 writes per second.
+  --bump-revision 0
+      keeps the revisions and the history. Use it for a planned move, in which the writes stopped
+      before the snapshot, or for a copy that no client of the old cluster will use.
+If the cluster is down, `kontiki recover` finds its newest data and chooses the revision for you. See
+`kontiki help recover`.";
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
@@ -49,6 +64,13 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value_t = false, default_missing_value = "true", hide_possible_values = true)]
     skip_hash_check: bool,
+}
+
+impl RestoreArgs {
+    /// Returns the message for a usage error that `clap` cannot explain.
+    pub(crate) fn usage_error(&self) -> Option<&'static str> {
+        self.member.bump_revision.is_none().then_some(MISSING_BUMP)
+    }
 }
 
 /// The flags that describe the member to create. `kontiki backup restore` has them too.
@@ -78,9 +100,10 @@ pub(crate) struct NewMemberArgs {
     #[arg(long, value_name = "URLS")]
     initial_advertise_peer_urls: Option<String>,
 
-    /// Increase the revision by this amount, so that clients do not see it go back; needs --mark-compacted
-    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(i64).range(0..))]
-    bump_revision: i64,
+    /// Increase the revision by this amount, so that clients do not see it go back; needs --mark-compacted,
+    /// except for 0, which keeps the revisions
+    #[arg(long, value_name = "N", value_parser = value_parser!(i64).range(0..))]
+    pub(crate) bump_revision: Option<i64>,
 
     /// Mark all earlier revisions as compacted, so that watchers start over; needs --bump-revision
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
@@ -283,10 +306,11 @@ fn remove_on_failure<T>(
 impl NewMemberArgs {
     /// Checks the flags, and that the restore would not overwrite anything.
     pub(crate) fn check(&self) -> Result<NewMember, RestoreError> {
-        if (self.bump_revision > 0) != self.mark_compacted {
+        let bump_revision = self.bump_revision.unwrap_or(0);
+        if (bump_revision > 0) != self.mark_compacted {
             return Err(RestoreError::UnpairedBump);
         }
-        let member = NewMember::from_flags(&self.server_flags(), self.bump_revision)?;
+        let member = NewMember::from_flags(&self.server_flags(), bump_revision)?;
         check_destination_is_unused(&member.config)?;
         Ok(member)
     }
@@ -349,7 +373,9 @@ mod tests {
     use crate::{Command, utl};
 
     fn parse(args: &str) -> Result<RestoreArgs, ErrorKind> {
-        match parse_line(&format!("utl snapshot restore {args}")).map_err(|error| error.kind())? {
+        match parse_line(&format!("utl snapshot restore --bump-revision=0 {args}"))
+            .map_err(|error| error.kind())?
+        {
             Command::Utl(utl::Command::Snapshot(utl::SnapshotCommand::Restore(args))) => Ok(*args),
             other => panic!("{other:?}"),
         }
@@ -366,12 +392,12 @@ mod tests {
         assert_eq!(args.member.server_flags(), ["--data-dir=d", "--name=n"]);
         assert_eq!(
             (args.member.bump_revision, args.member.mark_compacted, args.skip_hash_check),
-            (0, false, false)
+            (Some(0), false, false)
         );
         let args = parse("a --bump-revision 9 --mark-compacted --skip-hash-check=false").unwrap();
         assert_eq!(
             (args.member.bump_revision, args.member.mark_compacted, args.skip_hash_check),
-            (9, true, false)
+            (Some(9), true, false)
         );
         assert!(parse("--skip-hash-check a").unwrap().skip_hash_check);
     }
@@ -392,6 +418,21 @@ mod tests {
                 restore_error(args),
                 "--mark-compacted required if --revision-bump > 0. Pass --bump-revision and --mark-compacted together"
             );
+        }
+    }
+
+    #[test]
+    fn restore_without_a_choice_of_revision_is_a_usage_error_that_explains_the_choice() {
+        for flags in ["", "--mark-compacted", "--skip-hash-check --data-dir d"] {
+            let error = parse_line(&format!("utl snapshot restore a.db {flags}")).unwrap_err();
+            let text = error.to_string();
+            assert!(error.exit_code() == 2 && text.contains("`kontiki recover`"), "{text}");
+            let choices = Vec::from_iter(text.lines().filter(|line| line.starts_with("  --")));
+            assert_eq!(choices.len(), 2, "{text}");
+            for choice in choices {
+                let args = parse(&format!("a.db --data-dir=absent {}", choice.replace('N', "9"))).unwrap();
+                assert!(args.member.check().is_ok(), "{choice}");
+            }
         }
     }
 

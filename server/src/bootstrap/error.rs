@@ -53,8 +53,8 @@ pub(super) enum BootstrapError {
     #[error("membership: too many learner members in cluster")]
     TooManyLearners,
     #[error(
-        "{0} is a member of an etcd cluster, and a Kontiki member cannot join an etcd cluster; save a \
-         snapshot of it and restore that with `kontiki utl snapshot restore` instead"
+        "{0} is a member of an etcd cluster, and a Kontiki member cannot join an etcd cluster; stop its \
+         clients, save a snapshot, and restore that with `kontiki utl snapshot restore FILE --bump-revision 0` instead"
     )]
     EtcdCluster(Url),
     #[error(

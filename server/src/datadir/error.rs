@@ -40,7 +40,8 @@ pub enum DataDirError {
     /// etcd's directory `snap`, which has the given path, cannot be renamed.
     #[error(
         "{0} is a mount point, but the import must rename it; mount that volume at the data directory instead, or \
-         move the data with `etcdctl snapshot save` and `kontiki utl snapshot restore`"
+         stop the clients and move the data with `etcdctl snapshot save FILE` and \
+         `kontiki utl snapshot restore FILE --bump-revision 0`"
     )]
     SnapIsMountPoint(PathBuf),
     /// The directory holds the files that a rollback to etcd has kept.

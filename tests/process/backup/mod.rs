@@ -583,9 +583,9 @@ impl Check {
         self.source.put("reconnected", b"")
     }
 
-    /// Restores a single member with `flags`, and checks that it has the hash of `sample`.
+    /// Restores a single member with `flags` and its old revisions, and checks that it has the hash of `sample`.
     fn restore_and_compare(&self, sample: Sample, flags: &[&str]) -> Result<Server> {
-        let (server, _) = self.restore(flags)?;
+        let (server, _) = self.restore(&[flags, &["--bump-revision=0"]].concat())?;
         let mut client = Client::open(server.client())?;
         if expect_ok(client.hash_kv(0))?.compact_revision < sample.compact_revision {
             expect_ok(client.compact(sample.compact_revision, true))?;
@@ -687,7 +687,8 @@ impl Check {
                 self.command("restore", &[&point, "--snapshot-file", &file])?;
                 etcdutl(&[&["snapshot", "restore", &file], &flags[..]].concat())?;
             } else {
-                let output = self.command("restore", &[&[point.as_str()], &flags[..]].concat())?;
+                let output =
+                    self.command("restore", &[&[point.as_str(), "--bump-revision=0"], &flags[..]].concat())?;
                 assert!(output.contains(SAME_ID), "a restore reused the ID silently: {output}");
             }
         }

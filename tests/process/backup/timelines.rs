@@ -56,7 +56,8 @@ fn member_that_comes_back_empty_does_not_displace_the_backup() -> Result<()> {
     assert!(check.command("remove", &["--chain=1", "--yes"])?.contains("/chain-000001/snapshot-"));
     let site = Site::new("backup-kept")?;
     let data_dir = site.data_dir().display().to_string();
-    check.tool.run(&["utl", "snapshot", "restore", &kept, "--data-dir", &data_dir], PROGRESS_TIMEOUT)?;
+    let restore = ["utl", "snapshot", "restore", &kept, "--data-dir", &data_dir, "--bump-revision=0"];
+    check.tool.run(&restore, PROGRESS_TIMEOUT)?;
     let restored = Server::start_at(&check.tool, site, &[]).map_err(|(error, _)| error)?;
     let header = expect_ok(Client::open(restored.client())?.status())?.header.unwrap_or_default();
     assert!(header.revision >= lost.revision, "the saved file ends at revision {}", header.revision);
@@ -139,7 +140,7 @@ fn copy_does_not_take_over_while_the_backup_of_the_original_restarts() -> Result
 }
 
 #[test]
-fn second_restore_of_kubernetes_starts_above_the_first_even_after_its_chain_is_removed() -> Result<()> {
+fn second_restore_starts_above_the_first_even_after_its_chain_is_removed() -> Result<()> {
     let check = &mut Check::start(Variant::OneMember)?;
     let revision = |server: &Server| -> Result<i64> {
         Ok(expect_ok(Client::open(server.client())?.status())?.header.unwrap_or_default().revision)
@@ -150,7 +151,7 @@ fn second_restore_of_kubernetes_starts_above_the_first_even_after_its_chain_is_r
         backup.wait_for_revision(check.source.revision)?;
         check.stop(backup).map(|()| check.source.revision)
     };
-    check.source.put("/registry/pods/default/web", b"")?;
+    check.source.put("/app/leader", b"")?;
     let first = back_up(check)?;
     let same_bump =
         ["--chain=1", "--bump-revision=1000000000", "--mark-compacted", "--initial-cluster-token=first"];
@@ -170,6 +171,8 @@ fn second_restore_of_kubernetes_starts_above_the_first_even_after_its_chain_is_r
             flags.lines().next().unwrap_or_default().trim_end_matches('.').split(' ').collect();
         assert_eq!(revision(&check.restore(&flags)?.0)?, revision(&server)?, "with {flags:?}");
     }
-    assert_eq!(revision(&check.restore(&["--auto-bump-revision=false"])?.0)?, first);
+    for keep in ["--auto-bump-revision=false", "--bump-revision=0"] {
+        assert_eq!(revision(&check.restore(&[keep])?.0)?, first, "with {keep}");
+    }
     Ok(())
 }

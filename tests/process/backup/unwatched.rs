@@ -39,7 +39,7 @@ fn restore_has_the_last_compaction_and_no_cleared_alarm() -> Result<()> {
     for point in
         ["--chain=1".into(), format!("--to-revision={}", check.source.revision), "--to-time=0s ago".into()]
     {
-        let (server, _) = check.restore(&[&point])?;
+        let (server, _) = check.restore(&[&point, "--bump-revision=0"])?;
         let mut client = Client::open(server.client())?;
         assert_eq!(hash(&mut client)?, expected, "the hash and the compaction with {point}");
         assert_eq!(alarm(&mut client, AlarmAction::Get)?.alarms, [], "the alarms with {point}");

@@ -82,7 +82,7 @@ impl Members {
         std::fs::remove_dir_all(self.scratch.path().join("m0"))?;
         (0..self.count()).try_for_each(|member| {
             let flags = self.identity_flags(member);
-            run(&["restore", "snapshot.db"]
+            run(&["restore", "snapshot.db", "--bump-revision=0"]
                 .into_iter()
                 .chain(flags.iter().map(String::as_str))
                 .collect::<Vec<_>>())

@@ -217,8 +217,9 @@ fn store_that_outgrows_the_quota_is_refused_until_the_named_one_is_set() -> Resu
         check(server.site(), &[quota], &[])?.assert(0, "ok", "MiB fits");
     }
     let restored = format!("--data-dir={}", snapshot.with_file_name("restored").display());
+    let file = snapshot.to_string_lossy();
     let exit =
-        binary.run(&["utl", "snapshot", "restore", &snapshot.to_string_lossy(), &restored], HANG_TIMEOUT)?;
+        binary.run(&["utl", "snapshot", "restore", &file, &restored, "--bump-revision=0"], HANG_TIMEOUT)?;
     assert!(exit.status.success() && exit.output.concat().contains("--quota-backend-bytes"), "{exit:?}");
 
     let site = server.kill()?;

@@ -170,6 +170,7 @@ impl Members {
         let mut args = vec!["snapshot", "restore", snapshot.to_str().expect("the path is UTF-8"), &data_dir];
         if tool.is_kontiki()? {
             args.insert(0, "utl");
+            args.push("--bump-revision=0");
         } else {
             tool.path.set_file_name("etcdutl");
         }

@@ -42,7 +42,9 @@ spec:
             - --initial-cluster={{ $name }}-0={{ $peerUrl }}
             - --initial-cluster-token={{ $token }}
             {{- /* The value is absent after an upgrade from an earlier chart with --reuse-values. */}}
-            {{- if ne (toString $restore.autoBumpRevision) "false" }}
+            {{- if eq (toString $restore.autoBumpRevision) "false" }}
+            - --auto-bump-revision=false
+            {{- else }}
             - --auto-bump-revision
             {{- end }}
             {{- if $restore.identitySecret }}

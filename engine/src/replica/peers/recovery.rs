@@ -21,7 +21,7 @@ const NOTICES_MAX: usize = 64;
 #[error(
     "this member has lost data that it had acknowledged, and its data directory names no other voter to \
      recover it from. If the cluster has other members, run `etcdctl member remove` for this one and add it \
-     again with an empty data directory. Otherwise run `kontiki utl snapshot restore` with a backup"
+     again with an empty data directory. Otherwise restore it as `kontiki help recover` describes"
 )]
 pub struct NoOtherVoter;
 

@@ -36,8 +36,8 @@ pub enum ImportError {
     /// The WAL directory holds no segment of etcd.
     #[error(
         "cannot import etcd's data: its WAL was not found in {0}; give Kontiki the --wal-dir that etcd had, \
-         and mount that volume. If only the file snap/db is left, run \
-         `kontiki utl snapshot restore --skip-hash-check` on it, which loses the newest writes"
+         and mount that volume. If only the file snap/db is left, restore it with --skip-hash-check and \
+         --bump-revision, as `kontiki help utl snapshot restore` describes, which loses the newest writes"
     )]
     WalMissing(PathBuf),
     /// Both `--wal-dir` and etcd's default directory hold a WAL.

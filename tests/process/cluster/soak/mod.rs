@@ -281,7 +281,8 @@ impl Soak {
         ensure!(counts == [Some(1); 2], "the backup has a gap: {list}");
 
         let data_dir = format!("--data-dir={}", site.data_dir().display());
-        run(&["restore", &data_dir, &format!("--to-revision={revision}"), &encryption::identity("first")])?;
+        let point = format!("--to-revision={revision}");
+        run(&["restore", &data_dir, &point, "--bump-revision=0", &encryption::identity("first")])?;
         let server = Server::start_at(&binary, site, &[]).map_err(|(error, _)| error)?;
         let (mut restored, expected) =
             (log_in(server.client(), "root")?, expect_ok(source.hash_kv(revision))?);
