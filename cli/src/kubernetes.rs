@@ -143,6 +143,32 @@ struct ClaimSpec {
     volume_name: String,
 }
 
+/// The envelope of a PersistentVolume.
+#[derive(Message)]
+struct VolumeEnvelope {
+    #[prost(message, required, tag = "2")]
+    object: Volume,
+}
+
+#[derive(Message, Deserialize)]
+struct Volume {
+    #[prost(message, required, tag = "2")]
+    spec: VolumeSpec,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct VolumeSpec {
+    #[prost(message, optional, tag = "4")]
+    claim_ref: Option<ObjectReference>,
+}
+
+#[derive(Message, Deserialize)]
+struct ObjectReference {
+    #[prost(string, tag = "4")]
+    uid: String,
+}
+
 /// An object in JSON, which is the encoding of custom resources.
 #[derive(Deserialize)]
 struct JsonObject {
@@ -160,6 +186,9 @@ struct JsonMeta {
 }
 
 const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
+const ENCRYPTED_MAGIC: &[u8] = b"k8s:enc:";
+/// The tag of self-described CBOR (RFC 8949, section 3.4.6).
+const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 
 fn decode(value: &[u8]) -> Option<Envelope> {
     Envelope::decode(value.strip_prefix(PROTOBUF_MAGIC)?).ok()
@@ -199,9 +228,38 @@ pub(crate) fn is_terminating(value: &[u8]) -> bool {
     Metadata::of(value).is_some_and(|metadata| metadata.is_terminating)
 }
 
-/// Returns whether kube-apiserver has encrypted `value`.
-pub(crate) fn is_encrypted(value: &[u8]) -> bool {
-    value.starts_with(b"k8s:enc:")
+/// The reason why the metadata of an object cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Unreadable {
+    Encrypted,
+    /// The object is in CBOR, or in any other encoding than protobuf and JSON.
+    OtherEncoding,
+}
+
+impl Unreadable {
+    /// Returns `None` if [`Metadata::of`] can read the object `value`.
+    pub(crate) fn of(value: &[u8]) -> Option<Unreadable> {
+        if value.starts_with(ENCRYPTED_MAGIC) {
+            Some(Unreadable::Encrypted)
+        } else {
+            Metadata::of(value).is_none().then_some(Unreadable::OtherEncoding)
+        }
+    }
+
+    /// Returns a clause that gives this reason for `objects`, such as `2 objects`.
+    pub(crate) fn describe(self, objects: &str) -> String {
+        match self {
+            Unreadable::Encrypted => format!("Kubernetes has encrypted {objects}"),
+            Unreadable::OtherEncoding => {
+                format!("Kubernetes has stored {objects} in an unknown encoding, such as CBOR")
+            }
+        }
+    }
+}
+
+/// Returns whether `value` begins like one of the binary encodings of Kubernetes, which identifies an object under any key.
+pub(crate) fn has_magic(value: &[u8]) -> bool {
+    [PROTOBUF_MAGIC, ENCRYPTED_MAGIC, CBOR_MAGIC].iter().any(|magic| value.starts_with(magic))
 }
 
 /// Returns whether `key` is that of an Event.
@@ -209,9 +267,13 @@ pub(crate) fn is_event(root: &str, key: &[u8]) -> bool {
     key.strip_prefix(root.as_bytes()).is_some_and(|rest| rest.starts_with(b"events/"))
 }
 
-/// If `key` and `value` are those of a bound PersistentVolumeClaim, returns the key of its PersistentVolume.
-pub(crate) fn claimed_volume(root: &str, key: &[u8], value: &[u8]) -> Option<Bytes> {
-    key.strip_prefix(root.as_bytes())?.strip_prefix(b"persistentvolumeclaims/")?;
+/// Returns whether `key` is that of a PersistentVolumeClaim.
+pub(crate) fn is_claim(root: &str, key: &[u8]) -> bool {
+    key.strip_prefix(root.as_bytes()).is_some_and(|rest| rest.starts_with(b"persistentvolumeclaims/"))
+}
+
+/// If the PersistentVolumeClaim `value` is bound, returns the key of its PersistentVolume.
+pub(crate) fn claimed_volume(root: &str, value: &[u8]) -> Option<Bytes> {
     let claim = match value.strip_prefix(PROTOBUF_MAGIC) {
         Some(envelope) => ClaimEnvelope::decode(envelope).ok()?.object,
         None => serde_json::from_slice(value).ok()?,
@@ -220,9 +282,18 @@ pub(crate) fn claimed_volume(root: &str, key: &[u8], value: &[u8]) -> Option<Byt
     (!name.is_empty()).then(|| format!("{root}persistentvolumes/{name}").into())
 }
 
+/// If the PersistentVolume `value` refers to a claim, returns the UID of that claim.
+pub(crate) fn bound_claim_uid(value: &[u8]) -> Option<String> {
+    let volume = match value.strip_prefix(PROTOBUF_MAGIC) {
+        Some(envelope) => VolumeEnvelope::decode(envelope).ok()?.object,
+        None => serde_json::from_slice(value).ok()?,
+    };
+    Some(volume.spec.claim_ref?.uid)
+}
+
 /// Describes a value that Kubernetes has encoded as protobuf or encrypted. The text is safe to print on a terminal.
 pub(crate) fn describe(value: &[u8]) -> Option<String> {
-    if let Some(rest) = value.strip_prefix(b"k8s:enc:") {
+    if let Some(rest) = value.strip_prefix(ENCRYPTED_MAGIC) {
         let parts: Vec<&[u8]> = rest.splitn(4, |&byte| byte == b':').collect();
         let [provider, _version, name, _data] = parts[..] else { return None };
         return Some(format!("<encrypted by Kubernetes: {} {}>", printable(provider), printable(name)));
@@ -265,19 +336,36 @@ mod tests {
 
     #[test]
     fn only_a_bound_claim_has_a_volume() {
-        let volume = |resource: &str, value: &[u8]| {
-            claimed_volume(ROOT, format!("{ROOT}{resource}/shop/data").as_bytes(), value)
-        };
         for bound in [&b"k8s\0\x12\x06\x12\x04\x1a\x02pv"[..], br#"{"spec":{"volumeName":"pv"}}"#] {
-            assert_eq!(
-                volume("persistentvolumeclaims", bound),
-                Some("/registry/persistentvolumes/pv".into())
-            );
-            assert_eq!(volume("pods", bound), None);
+            assert_eq!(claimed_volume(ROOT, bound), Some("/registry/persistentvolumes/pv".into()));
         }
         for unbound in [&b"k8s\0\x12\x04\x12\x02\x1a\0"[..], br#"{"spec":{}}"#] {
-            assert_eq!(volume("persistentvolumeclaims", unbound), None);
+            assert_eq!(claimed_volume(ROOT, unbound), None);
         }
+        assert!(is_claim(ROOT, b"/registry/persistentvolumeclaims/shop/data"));
+        assert!(!is_claim(ROOT, b"/registry/pods/shop/data"));
+    }
+
+    #[test]
+    fn only_a_bound_volume_has_a_claim() {
+        for bound in [&b"k8s\0\x12\x07\x12\x05\x22\x03\x22\x01u"[..], br#"{"spec":{"claimRef":{"uid":"u"}}}"#]
+        {
+            assert_eq!(bound_claim_uid(bound).as_deref(), Some("u"));
+        }
+        for unbound in [&b"k8s\0\x12\x02\x12\0"[..], br#"{"spec":{}}"#] {
+            assert_eq!(bound_claim_uid(unbound), None);
+        }
+    }
+
+    #[test]
+    fn every_value_without_metadata_is_unreadable() {
+        for value in
+            [&b"\xd9\xd9\xf7\xa1\x64kind\x63Pod"[..], b"kind: Pod", b"\x1f\x8b", b"k8s\0\x12\x07", b"{}", b""]
+        {
+            assert_eq!(Unreadable::of(value), Some(Unreadable::OtherEncoding), "{value:?}");
+        }
+        assert_eq!(Unreadable::of(b"k8s:enc:aescbc:v1:key:data"), Some(Unreadable::Encrypted));
+        assert_eq!(Unreadable::of(br#"{"kind":"Pod","metadata":{}}"#), None);
     }
 
     #[test]

@@ -43,6 +43,14 @@ impl fmt::Display for Omissions {
     }
 }
 
+/// The omissions and the warnings that a check of the plan has found.
+#[derive(Default)]
+pub(super) struct Remarks {
+    pub(super) omissions: Omissions,
+    /// Sentences that the operator must read before the keys are written.
+    pub(super) warnings: Vec<String>,
+}
+
 /// Composes further runs of `kontiki undo` from the flags of this one.
 pub(super) struct Advice<'a> {
     pub(super) selection: &'a Selection,

@@ -171,6 +171,11 @@ impl<'a> Cluster<'a> {
     }
 }
 
+/// Returns whether a read has failed only because the user lacks the permission.
+pub(super) fn is_denied(failure: &RequestError) -> bool {
+    failure.error.server_message().is_some_and(|text| text.contains("permission denied"))
+}
+
 /// Makes a read at `revision` that returns no keys, and needs no permission beyond the selection.
 async fn header_at(
     connection: &mut Connection,

@@ -4,8 +4,8 @@
 //! snapshot file or the `cluster_history`. The operator has named a point, or now chooses among the `deletions`. For a
 //! deleted `namespace` of Kubernetes, the command finds the point itself. It then makes a `plan`, takes out the
 //! `objects` that Kubernetes would delete again, and has `write` send the rest in `batches`, for as long as the `quotas`
-//! of the members leave `room`. Its `report` accounts for every key that has not come back, and its `advice` says how to
-//! get that key.
+//! of the members leave `room`. Its `report` accounts for every key that has not come back and for the `volumes` that stay
+//! detached, and its `advice` says how to get them.
 //!
 //! Each write is conditional on the revision that its key had when the plan was made. Nothing else depends on the state
 //! of the cluster at that time, so a question may stay open across compactions and restarts. The command keeps no state
@@ -26,6 +26,7 @@ mod report;
 mod room;
 mod selection;
 mod source;
+mod volumes;
 mod write;
 
 use std::process::ExitCode;

@@ -14,7 +14,7 @@ use super::advice::{Advice, Omissions};
 use super::plan::{ExistingKeys, Options, Wanted};
 use super::reading::Reading;
 use super::selection::Selection;
-use crate::kubernetes::{self, Metadata};
+use crate::kubernetes::{Metadata, Unreadable};
 use crate::output::{counted, printable, table};
 
 /// The largest distance in revisions between two deletions that count as parts of one mistake. `kubectl delete -f`
@@ -25,11 +25,12 @@ const NEIGHBOUR_REVISIONS_MAX: i64 = 100;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NamespaceError {
     #[error(
-        "nothing was written, because Kubernetes has encrypted the Namespace {name}, so the command cannot tell whether \
-         or when its deletion began. `kontiki history {key}` lists its versions. Give the revision before the first \
-         terminating one with --to-revision. To undo single deletions in a live namespace, give --deleted-at"
+        "nothing was written, because {}, so the command cannot tell whether or when its deletion began. \
+         `kontiki history {key}` lists its versions. Give the revision before the first terminating one with \
+         --to-revision. To undo single deletions in a live namespace, give --deleted-at",
+        .reason.describe(&format!("the Namespace {name}"))
     )]
-    Encrypted { name: String, key: String },
+    Unreadable { name: String, key: String, reason: Unreadable },
     #[error(
         "nothing was written, because the Namespace {name} has been created again, with another UID. To add the objects \
          of the old one to it, give --to-revision {point} --only-missing. Without --only-missing, that also replaces \
@@ -66,7 +67,7 @@ pub(crate) enum NamespaceError {
 impl NamespaceError {
     /// Returns whether the operator may have meant single deletions in a live namespace.
     pub(super) fn offers_deletions(&self) -> bool {
-        matches!(self, NamespaceError::Encrypted { .. } | NamespaceError::OtherUid { .. })
+        matches!(self, NamespaceError::Unreadable { .. } | NamespaceError::OtherUid { .. })
     }
 }
 
@@ -90,22 +91,23 @@ pub(super) fn deletions(
     live: Option<&[u8]>,
 ) -> Result<Vec<NamespaceDeletion>, NamespaceError> {
     let key = selection.namespace_key(name);
-    let encrypted = || NamespaceError::Encrypted { name: name.to_owned(), key: shell::word(&key) };
-    if live.is_some_and(kubernetes::is_encrypted) {
-        return Err(encrypted());
-    }
+    let check_readable = |value: Option<&[u8]>| match value.and_then(Unreadable::of) {
+        Some(reason) => {
+            Err(NamespaceError::Unreadable { name: name.to_owned(), key: shell::word(&key), reason })
+        }
+        None => Ok(()),
+    };
+    check_readable(live)?;
     // The version at the end of the source counts as deleted just after it.
     let deleted = all_deleted(reading).filter(|(_, deleted, _)| **deleted == key);
     let last = reading.saved.keys.get(&key).map(|version| (reading.last_revision + 1, &key, Some(*version)));
     let mut deletions = Vec::new();
     for (revision, _, version) in deleted.chain(last) {
-        let value = version.map(|version| reading.saved.value(&version)).transpose()?.unwrap_or_default();
-        if kubernetes::is_encrypted(&value) {
-            return Err(encrypted());
-        }
+        let value = version.map(|version| reading.saved.value(&version)).transpose()?;
+        check_readable(value.as_deref())?;
         deletions.push(NamespaceDeletion {
             name: name.to_owned(),
-            uid: Metadata::of(&value).unwrap_or_default().uid,
+            uid: value.as_deref().and_then(Metadata::of).unwrap_or_default().uid,
             point: version.and_then(|version| point_before(reading, revision, &version)),
             is_after_source: revision > reading.last_revision
                 && version.is_some_and(|version| version.state == KeyState::Active),

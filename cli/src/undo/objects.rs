@@ -10,26 +10,18 @@ use ::backup::KeyState;
 use bytes::Bytes;
 use storage::shell;
 
-use super::advice::{Advice, Omissions};
-use super::cluster_history::Cluster;
+use super::advice::{Advice, Remarks};
+use super::cluster_history::{Cluster, is_denied};
 use super::error::UndoError;
 use super::plan::{Action, Step};
 use super::reading::Reading;
-use crate::cluster::RequestError;
-use crate::kubernetes::{self, Container, Metadata};
+use super::volumes;
+use crate::kubernetes::{self, Container, Metadata, Unreadable};
 use crate::output::{counted, printable};
 
 const STOP_CONTROLLERS: &str = "Stop kube-controller-manager on every control plane node before the keys are written, \
     and start it again afterwards. It may otherwise delete the restored objects again. With kubeadm, move \
     kube-controller-manager.yaml out of /etc/kubernetes/manifests, and back.";
-
-/// The omissions and the warnings that [`check`] has found.
-#[derive(Default)]
-pub(super) struct Remarks {
-    pub(super) omissions: Omissions,
-    /// Sentences that the operator must read before the keys are written.
-    pub(super) warnings: Vec<String>,
-}
 
 /// The state that a container has after the undo.
 enum ContainerState {
@@ -37,7 +29,7 @@ enum ContainerState {
     Absent,
     /// The container is terminating, and this command, if one is known, brings it back with its objects.
     Terminating(Option<String>),
-    /// The user may not read the container, or it is encrypted.
+    /// The user may not read the container, or the command cannot decode it.
     Unknown,
 }
 
@@ -52,7 +44,9 @@ pub(super) async fn check(
     let mut check = Check { cluster, reading, advice, root, remarks: Remarks::default() };
     let containers = check.containers(steps).await?;
     check.skip_terminating(&containers, steps);
-    check.name_missing_volumes(steps).await?;
+    let volumes = volumes::check(&mut check.cluster, reading, advice, steps).await?;
+    check.remarks.omissions.extend(volumes.omissions);
+    check.remarks.warnings.extend(volumes.warnings);
     check.warn(&containers, steps)?;
     steps.sort_by(|a, b| (a.action, &a.key).cmp(&(b.action, &b.key)));
     Ok(check.remarks)
@@ -95,7 +89,7 @@ impl Check<'_> {
         let key = container.key(self.root);
         let mut version = match self.cluster.get(key.clone(), 0).await {
             Ok(None) => return Ok(ContainerState::Absent),
-            Ok(Some(kv)) if kubernetes::is_encrypted(&kv.value) => return Ok(ContainerState::Unknown),
+            Ok(Some(kv)) if Metadata::of(&kv.value).is_none() => return Ok(ContainerState::Unknown),
             Ok(Some(kv)) if !kubernetes::is_terminating(&kv.value) => return Ok(ContainerState::Active),
             Ok(Some(kv)) => kv,
             Err(error) if is_denied(&error) => return Ok(ContainerState::Unknown),
@@ -169,69 +163,33 @@ impl Check<'_> {
         }
     }
 
-    /// Names the PersistentVolumes that the restored claims refer to, and that are gone or terminating.
-    async fn name_missing_volumes(&mut self, steps: &[Step]) -> Result<(), UndoError> {
-        let restored = || steps.iter().filter(|step| step.action.puts() || step.action == Action::KeepEqual);
-        let mut volumes = BTreeSet::new();
-        for step in restored().filter(|step| step.key.starts_with(self.root.as_bytes())) {
-            let Some(saved) = &step.saved else { continue };
-            volumes.extend(kubernetes::claimed_volume(
-                self.root,
-                &step.key,
-                &self.reading.saved.value(saved)?,
-            ));
-        }
-        for step in restored() {
-            volumes.remove(&step.key);
-        }
-        let mut missing = String::new();
-        for key in volumes {
-            match self.cluster.get(key.clone(), 0).await {
-                Ok(Some(kv)) if !kubernetes::is_terminating(&kv.value) => {}
-                Ok(_) => missing += &format!("\n  {}", printable(&key)),
-                Err(error) if is_denied(&error) => {
-                    self.remarks
-                        .warnings
-                        .push(format!("The user may not check that {} exists.", printable(&key)));
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-        if !missing.is_empty() {
-            let point = self.reading.point.map_or(String::new(), |point| format!(" --to-revision {point}"));
-            let command = self.advice.command(format_args!("--exact-key KEY{point}"));
-            self.remarks.omissions.add(format!(
-                "These PersistentVolumes of the claims are missing or terminating:{missing}\nWith the reclaim policy \
-                 Delete, their data is deleted too, and no backup of etcd has it. If the storage still exists, run \
-                 `{command}`, and set the policy to Retain before you start the controller manager."
-            ));
-        }
-        Ok(())
-    }
-
     /// Warns of what cannot be checked, and of the controller manager.
     fn warn(
         &mut self,
         containers: &BTreeMap<Container, ContainerState>,
         steps: &[Step],
     ) -> Result<(), UndoError> {
-        let (mut has_objects, mut encrypted, mut outside) = (false, 0, 0);
+        let (mut has_objects, mut unreadable, mut outside) = (false, BTreeMap::new(), 0);
         for step in steps.iter().filter(|step| step.action.puts() || step.action == Action::Delete) {
-            let value =
-                step.saved.map(|saved| self.reading.saved.value(&saved)).transpose()?.unwrap_or_default();
             let is_inside = step.key.starts_with(self.root.as_bytes());
-            let is_outside =
-                !is_inside && Metadata::of(&value).is_some_and(|metadata| !metadata.uid.is_empty());
-            encrypted += u64::from(kubernetes::is_encrypted(&value));
-            outside += u64::from(is_outside);
-            has_objects |= is_inside || is_outside || encrypted > 0;
+            has_objects |= is_inside;
+            let Some(saved) = &step.saved else { continue };
+            let value = self.reading.saved.value(saved)?;
+            if let Some(reason) =
+                Unreadable::of(&value).filter(|_| is_inside || kubernetes::has_magic(&value))
+            {
+                *unreadable.entry(reason).or_default() += 1;
+            } else if !is_inside && Metadata::of(&value).is_some_and(|metadata| !metadata.uid.is_empty()) {
+                outside += 1;
+            }
         }
+        has_objects |= outside > 0 || !unreadable.is_empty();
         let mut warnings = Vec::new();
-        if encrypted > 0 {
+        for (reason, count) in unreadable {
             warnings.push(format!(
-                "Kubernetes has encrypted {}, which the command cannot check. One that had a finalizer may come back \
-                 terminating, and be deleted again. Check them with kubectl, and choose an earlier --to-revision then.",
-                counted(encrypted, "object")
+                "{}, which the command cannot check. One that had a finalizer may come back terminating, and be \
+                 deleted again. Check them with kubectl, and choose an earlier --to-revision then.",
+                reason.describe(&counted(count, "object"))
             ));
         }
         if outside > 0 {
@@ -250,8 +208,8 @@ impl Check<'_> {
                     self.advice.command(format_args!("{}", self.flags(container)))
                 )),
                 ContainerState::Unknown => warnings.push(format!(
-                    "The command cannot check whether {key} is terminating, because it is encrypted or the user may \
-                     not read it."
+                    "The command cannot check whether {key} is terminating, because it is encrypted or in an unknown \
+                     encoding, or because the user may not read it."
                 )),
                 _ => {}
             }
@@ -267,10 +225,6 @@ impl Check<'_> {
 /// Returns whether the operator wants the version of `step` written, whether or not it is terminating.
 fn is_wanted(step: &Step) -> bool {
     step.action.puts() || step.action == Action::SkipTerminating
-}
-
-fn is_denied(failure: &RequestError) -> bool {
-    failure.error.server_message().is_some_and(|text| text.contains("permission denied"))
 }
 
 /// Takes the first and the last revision at which each key can be restored, and returns as few revisions as possible,

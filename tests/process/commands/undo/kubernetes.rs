@@ -165,7 +165,7 @@ fn objects_that_would_be_deleted_again_are_skipped_and_the_advice_restores_them(
 }
 
 #[test]
-fn namespace_is_not_guessed_at_if_it_is_new_encrypted_or_was_deleted_several_times() -> Result<()> {
+fn namespace_is_not_guessed_at_if_it_is_new_unreadable_or_was_deleted_several_times() -> Result<()> {
     let tools = Tools::find()?;
     let mut store = Store::start(&tools)?;
     let first = store.delete_namespace()?;
@@ -198,13 +198,74 @@ fn namespace_is_not_guessed_at_if_it_is_new_encrypted_or_was_deleted_several_tim
     Terminal::until(&store.setup.shell, UNDO, "which point?")?.answer(&format!("1\n{answer}y\n"))?.succeeds();
     assert_eq!(store.active()?, INTACT);
 
-    store.put_bytes("secrets/shop/password", b"k8s:enc:aescbc:v1:key:data")?;
+    refuses_unreadable(&mut store, b"k8s:enc:aescbc:v1:key:data", "has encrypted")?;
+    refuses_unreadable(&mut Store::start(&tools)?, b"\xd9\xd9\xf7\xa1\x64kind\x63Any", "has stored")
+}
+
+/// Checks that an object with `value` causes a warning, and that no point is chosen for a Namespace with that value.
+fn refuses_unreadable(store: &mut Store<'_>, value: &[u8], reason: &str) -> Result<()> {
+    let undo = format!("{UNDO} --yes");
+    store.put_bytes("secrets/shop/password", value)?;
     store.delete("secrets/shop/password")?;
-    store.setup.shell.kontiki(&format!("{UNDO} --yes"))?.succeeds().mentions("has encrypted 1 object");
-    store.put_bytes(NAMESPACE, b"k8s:enc:aescbc:v1:key:data")?;
-    refuses(&store, "", "has encrypted the Namespace")?;
+    store.setup.shell.kontiki(&undo)?.succeeds().mentions(&format!("{reason} 1 object"));
+    let revision = store.put_bytes(NAMESPACE, value)?;
+    store
+        .setup
+        .shell
+        .kontiki(&undo)?
+        .fails_with(&format!("{reason} the Namespace"))
+        .mentions("--to-revision");
     store.delete(NAMESPACE)?;
-    refuses(&store, "", "has encrypted the Namespace")
+    store
+        .setup
+        .shell
+        .kontiki(&undo)?
+        .fails_with(&format!("{reason} the Namespace"))
+        .mentions("--to-revision");
+    assert_eq!(store.setup.shell.revision()?, revision + 1);
+    Ok(())
+}
+
+#[test]
+fn volume_whose_claim_was_created_again_is_named_and_the_advice_attaches_it() -> Result<()> {
+    let tools = Tools::find()?;
+    let mut store = Store::start(&tools)?;
+    let object = |uid: &str, spec: Value| {
+        json!({ "kind": "Any", "metadata": { "uid": uid }, "spec": spec }).to_string()
+    };
+    store.put_bytes(VOLUME, object("disk", json!({ "claimRef": { "uid": "first" } })).as_bytes())?;
+    let point = store.delete_namespace()?;
+    store.put(NAMESPACE, json!({ "uid": "second" }))?;
+    let add = format!("{UNDO} --to-revision {point} --only-missing");
+    let (dry_run, detached) =
+        (format!("{add} --dry-run"), format!("\n  /registry/{VOLUME}, which belonged to"));
+
+    // The new claim is unbound, or waits for the old volume until that no longer refers to the old claim.
+    for spec in [json!({}), json!({ "volumeName": "disk" })] {
+        store.put_bytes(CLAIM, object("second", spec).as_bytes())?;
+        store.setup.shell.kontiki(&dry_run)?.exits_partially_with(&detached);
+    }
+    store.put_bytes(VOLUME, object("disk", json!({ "claimRef": { "uid": "second" } })).as_bytes())?;
+    store.setup.shell.kontiki(&dry_run)?.succeeds();
+    store.put_bytes(CLAIM, b"k8s:enc:aescbc:v1:key:data")?;
+    store.setup.shell.kontiki(&dry_run)?.exits_partially_with("may have another volume");
+
+    store.put_bytes(CLAIM, object("second", json!({ "volumeName": "empty" })).as_bytes())?;
+    store
+        .setup
+        .shell
+        .kontiki(&format!("{add} --yes"))?
+        .exits_partially_with(&detached)
+        .mentions("Changed 2 keys");
+    let repeated = store.setup.shell.kontiki(&format!("{add} --yes"))?.exits_partially_with(&detached);
+    store
+        .setup
+        .follow(&repeated)?
+        .succeeds()
+        .mentions("releases its present volume, /registry/persistentvolumes/empty");
+    assert!(store.setup.contents(&format!("/registry/{CLAIM}"))?.contains(r#""volumeName":"disk""#));
+    store.setup.shell.kontiki(&format!("{add} --yes"))?.succeeds();
+    Ok(())
 }
 
 #[test]
