@@ -83,7 +83,7 @@ mod tune;
 mod undo;
 mod utl;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -91,6 +91,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use server::telemetry::logging::has_private_key;
 
 use crate::cluster::CommandError;
 use crate::output::note;
@@ -103,6 +104,10 @@ Examples:
 
 /// The subcommands of etcd that start a proxy instead of a server.
 const ETCD_PROXIES: [&str; 2] = ["gateway", "grpc-proxy"];
+
+const MISPLACED_KEY: &str = "\
+error: an argument holds the contents of a key file, which are not repeated here.
+Give the name of the file instead. --recipient takes the public key that `age-keygen -y FILE` prints.";
 
 /// Kontiki is a drop-in replacement for the etcd v3 server. Without a command, it starts the server.
 #[derive(Debug, Parser)]
@@ -296,6 +301,10 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         return ExitCode::from(2);
     }
     let args = flag_order::command_first(args, &program);
+    if has_misplaced_key(&args) {
+        note(MISPLACED_KEY);
+        return ExitCode::from(2);
+    }
     if let Some(name) = args.get(1).and_then(|name| name.to_str()).filter(|name| ETCD_PROXIES.contains(name))
     {
         return report_error(format_args!(
@@ -332,6 +341,14 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         // clap also represents a request for help as an error, with exit status 0.
         Err(help) => exit::success_if(output::is_delivered(help.print())),
     }
+}
+
+/// Returns whether a command other than `put`, which may store one, is given a private key. It would otherwise become
+/// the name of a file, or be quoted in pieces by a usage error. `args[1]` is the name of the command.
+fn has_misplaced_key(args: &[OsString]) -> bool {
+    // A shell splits a key that is not quoted into several arguments.
+    let line = args.join(OsStr::new(" "));
+    args.get(1).is_some_and(|command| command != "put") && has_private_key(&line.to_string_lossy())
 }
 
 fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Command, clap::Error> {

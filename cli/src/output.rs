@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use comfy_table::{CellAlignment, Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
-use server::telemetry::logging::{printable_document, redact_urls};
+use server::telemetry::logging::{printable_document, redact_secrets};
 
 pub(crate) use server::telemetry::logging::printable;
 
@@ -38,10 +38,10 @@ pub(crate) fn print_line(text: impl std::fmt::Display) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{}", printable_document(&text.to_string()))
 }
 
-/// Prints a line to standard error, without the credentials of any URL in it. Unlike `eprintln!`, it does not panic
-/// if the reader has gone, which would stop a command in the middle of its work.
+/// Prints a line to standard error, without private keys or the credentials of URLs. Unlike `eprintln!`, it does not
+/// panic if the reader has gone, which would stop a command in the middle of its work.
 pub(crate) fn note(line: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "{}", printable_document(&redact_urls(&line.to_string())));
+    let _ = writeln!(io::stderr(), "{}", printable_document(&redact_secrets(&line.to_string())));
 }
 
 /// Prints the report of a command whose exit status does not depend on it alone. Returns what [`is_delivered`] does.

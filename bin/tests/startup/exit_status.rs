@@ -92,6 +92,37 @@ fn lost_output_is_a_failure_unless_the_command_has_changed_something() {
 }
 
 #[test]
+fn secret_in_place_of_a_path_is_never_printed() {
+    let shell = Shell::new();
+    let age = format!("AGE-SECRET-KEY-1{}", "Q".repeat(58));
+    let pem = "-----BEGIN PRIVATE KEY-----\nQQQQQQQQ\n-----END PRIVATE KEY-----";
+    let check = |command: &mut Command, code, text: &str| {
+        let output = command.output().unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{command:?}: {printed}");
+        assert!(printed.contains(text) && !printed.contains("QQQQ"), "{command:?}: {printed}");
+    };
+    for key in [&age, pem] {
+        for line in [
+            "backup verify --from=b --identity",
+            "backup run --to=b --recipient",
+            "backup run --to=b --recipients-file",
+            "recover plan b --identity",
+            "get k --cert=c --key",
+            "check-config --key-file",
+        ] {
+            check(shell.command(line).arg(key), 2, "Give the name of the file");
+            check(shell.command(line).args(key.split_whitespace()), 2, "Give the name of the file");
+        }
+        check(shell.command("get k --cert=/dev/null").env("ETCDCTL_KEY", key), 1, "[redacted key]");
+        check(shell.command("--config-file").arg(key), 1, "[redacted key]");
+    }
+    let jwt = "check-config --auth-token=jwt,sign-method=HS256,priv-key=QQQQ";
+    check(&mut shell.command(jwt), 1, "the file that priv-key names");
+    assert!(shell.names().is_empty());
+}
+
+#[test]
 fn export_replaces_nothing_without_the_flag_and_doubts_a_store_without_keys() {
     let (shell, export) = (Shell::new(), "utl snapshot export data saved.db");
     shell.start_server().stop();

@@ -86,7 +86,7 @@ async fn update_auth(
     applied: &mut Option<(u64, String)>,
 ) -> Result<(), ChartError> {
     let Some(file) = &args.root_password_file else { return Ok(()) };
-    let text = fs::read_to_string(file).map_err(|error| ChartError::File("read", file.clone(), error))?;
+    let text = fs::read_to_string(file).map_err(ChartError::PasswordFile)?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(ChartError::EmptyPassword);

@@ -34,6 +34,9 @@ pub(crate) enum ChartError {
     Request(String, client::Error),
     #[error("cannot {0} {1}: {2}")]
     File(&'static str, PathBuf, io::Error),
+    /// The message omits the path, because that may be the password itself.
+    #[error("cannot read the file that --root-password-file names: {0}")]
+    PasswordFile(io::Error),
     #[error("cannot listen on port {0}: {1}")]
     Listen(u16, io::Error),
     #[error("{0} is not set; this command runs only in a pod of the Helm chart")]

@@ -9,7 +9,7 @@ use clap::Args;
 use server::checks::{CheckResult, CheckStatus, check_migration};
 use server::config::Loaded;
 use server::lifecycle::load_config;
-use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
+use server::telemetry::logging::{Logger, OpenError, Options, redact_secrets};
 
 use crate::exit;
 use crate::output::{counted, print_report, printable};
@@ -69,7 +69,7 @@ fn line(result: &CheckResult) -> String {
         CheckStatus::Unchecked => "UNKNOWN",
         CheckStatus::Failed => "FAILED",
     };
-    format!("{status:<9}{:<16}{}", result.subject, printable(redact_urls(&result.detail).as_bytes()))
+    format!("{status:<9}{:<16}{}", result.subject, printable(redact_secrets(&result.detail).as_bytes()))
 }
 
 /// Returns the last line of the output, and the exit status.

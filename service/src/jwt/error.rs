@@ -22,13 +22,11 @@ pub enum JwtConfigError {
          PS384, PS512, ES256, ES384, ES512 or EdDSA"
     )]
     UnsupportedMethod(String),
-    /// A key file cannot be read.
-    #[error("cannot read {option}={path}: {error}")]
+    /// A key file cannot be read. The message omits its path, because that may be the secret of an HMAC method itself.
+    #[error("cannot read the file that {option} names: {error}")]
     ReadKey {
         /// The option that names the file.
         option: &'static str,
-        /// The path of the file.
-        path: String,
         /// The error from reading it.
         error: io::Error,
     },

@@ -102,11 +102,7 @@ impl Jwt {
         let method = method.ok_or(JwtConfigError::MissingMethod)?;
         let file = |option, path: Option<&str>| -> Result<_, JwtConfigError> {
             let Some(path) = path else { return Ok(None) };
-            let bytes = read(path).map_err(|error| JwtConfigError::ReadKey {
-                option,
-                path: path.to_owned(),
-                error,
-            })?;
+            let bytes = read(path).map_err(|error| JwtConfigError::ReadKey { option, error })?;
             Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
         };
         let (private, public) = (file("priv-key", private)?, file("pub-key", public)?);

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use crate::telemetry::logging::{Level, Logger, Value, redact_urls};
+use crate::telemetry::logging::{Level, Logger, Value, redact_secrets};
 
 /// Text to print, after which the process exits without starting a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,10 +19,10 @@ pub struct EarlyExit {
 
 impl EarlyExit {
     /// Prints both texts and returns the exit status for `main` to return. Write errors, such as a closed
-    /// pipe, are ignored. An error may quote a flag's value, so the credentials of URLs are removed from it.
+    /// pipe, are ignored. An error may quote a flag's value, so secrets are removed from it.
     pub fn print(&self) -> ExitCode {
         let _ = io::stdout().write_all(self.stdout.as_bytes());
-        let _ = io::stderr().write_all(redact_urls(&self.stderr).as_bytes());
+        let _ = io::stderr().write_all(redact_secrets(&self.stderr).as_bytes());
         ExitCode::from(self.code)
     }
 }

@@ -5,6 +5,7 @@ use service::http::status::FlagReport;
 use super::kind::ValueKind;
 use super::table::{Flag, Support, all_flags, find};
 use super::values::FlagValues;
+use crate::telemetry::logging::has_private_key;
 
 /// The flags whose value is free text that holds no secret. [`redact_flags`] hides the text of every other flag,
 /// so a new flag is hidden until it is added here. The `*-key-file` flags name files and hold no key.
@@ -75,7 +76,7 @@ pub fn public_args(args: impl IntoIterator<Item = String>) -> Vec<String> {
 
 /// Returns `text`, which is a valid value of `flag`, or [`REDACTED`] if it may hold a secret.
 fn public_value<'a>(flag: &Flag, text: &'a str) -> &'a str {
-    if text == flag.default || is_public(flag, text) { text } else { REDACTED }
+    if text == flag.default || (is_public(flag, text) && !has_private_key(text)) { text } else { REDACTED }
 }
 
 /// Returns whether `text`, which is a valid value of `flag`, is known to hold no secret.

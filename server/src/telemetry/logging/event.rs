@@ -1,8 +1,8 @@
 //! Formats one log message as JSON or as console text.
 //!
 //! The keys, their order, the timestamp and the abbreviated caller match etcd's zap configuration
-//! (`logutil/zap.go`). Formatting cannot fail. Strings are truncated at [`TEXT_BYTES_MAX`], and the user
-//! name and password of every URL in them are removed.
+//! (`logutil/zap.go`). Formatting cannot fail. Strings are truncated at [`TEXT_BYTES_MAX`], and private keys
+//! and the user name and password of every URL in them are removed.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -138,7 +138,7 @@ impl Event<'_> {
             level => level.name(),
         };
         let _ = write!(out, "{} {level}: ", now.strftime("%H:%M:%S"));
-        out.push_str(&printable(truncate(&redact_urls(self.msg)).as_bytes()));
+        out.push_str(&printable(truncate(&redact_secrets(self.msg)).as_bytes()));
         for (key, value) in self.fields {
             let mut json = String::new();
             value.write_json(&mut json);
@@ -167,7 +167,7 @@ impl Event<'_> {
         push_caller(out, self.caller);
         out.push('\t');
         // Newlines are escaped so that a message cannot appear to be several log lines.
-        out.push_str(&printable(truncate(&redact_urls(self.msg)).as_bytes()));
+        out.push_str(&printable(truncate(&redact_secrets(self.msg)).as_bytes()));
         if self.fields.is_empty() {
             return;
         }
@@ -201,6 +201,14 @@ fn push_caller(out: &mut String, caller: &Location<'_>) {
         Some(folder) => write!(out, "{folder}/{file}:{}", caller.line()),
         None => write!(out, "{file}:{}", caller.line()),
     };
+}
+
+/// Replaces the private keys and the credentials of URLs in the message `text`.
+pub fn redact_secrets(text: &str) -> Cow<'_, str> {
+    match super::private_keys::redact(text) {
+        Cow::Borrowed(text) => redact_urls(text),
+        Cow::Owned(text) => redact_urls(&text).into_owned().into(),
+    }
 }
 
 /// Replaces the user name and password of each URL in `text`. Member URLs appear in many messages, so this is
@@ -238,7 +246,7 @@ pub trait Value {
 impl Value for str {
     fn write_json(&self, out: &mut String) {
         out.push('"');
-        for c in truncate(&redact_urls(self)).chars() {
+        for c in truncate(&redact_secrets(self)).chars() {
             match c {
                 '"' => out.push_str("\\\""),
                 '\\' => out.push_str("\\\\"),
@@ -359,6 +367,15 @@ mod tests {
             r#""m","path":"/x","f":0.5,"i":"inf"}"#,
         );
         check("m", &[("error", &format_args!("no {}", 1))], r#""m","error":"no 1"}"#);
+    }
+
+    #[test]
+    fn private_keys_are_never_written() {
+        let text = "cannot read -----BEGIN PRIVATE KEY-----\nQQQQ\n-----END PRIVATE KEY-----: no such file";
+        for format in [Format::Json, Format::Console, Format::Terminal] {
+            let line = render(format, "Z[UTC]", text, &[("error", &text)]);
+            assert_eq!(line.matches("cannot read [redacted key]: no such file").count(), 2, "{line}");
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod audit;
 mod escape;
 mod event;
 mod outputs;
+mod private_keys;
 mod rotation;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -34,9 +35,10 @@ use std::time::{Duration, Instant};
 
 pub(crate) use audit::{AuditOutput, render_audit_line};
 pub use escape::{printable, printable_document};
-pub use event::{Event, Format, Level, Value, redact_urls};
+pub use event::{Event, Format, Level, Value, redact_secrets, redact_urls};
 use outputs::Sink;
 pub use outputs::{OpenError, Output};
+pub use private_keys::has_private_key;
 pub use rotation::Rotation;
 
 /// Capacity of the queue. At a typical 300 bytes per line, a full queue takes about 1 MiB.
@@ -251,7 +253,7 @@ impl Logger {
     /// Writes `text` and a newline if the log is for a terminal, and nothing otherwise.
     pub fn print_on_terminal(&self, text: &str) {
         if self.is_for_terminal() {
-            self.push_line(format!("{}\n", redact_urls(text)).into());
+            self.push_line(format!("{}\n", redact_secrets(text)).into());
         }
     }
 
