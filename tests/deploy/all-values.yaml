@@ -25,6 +25,7 @@ podAnnotations: {example.com/owner: storage}
 tls:
   source: certManager
   extraDnsNames: [etcd.example.com]
+  users: [shop, "1"]
   certManager:
     issuerRef: {kind: ClusterIssuer, name: internal}
 backup:

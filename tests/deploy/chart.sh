@@ -113,6 +113,8 @@ only one of restore.revision|restore.running=true,restore.token=a,restore.revisi
 exactly one of auth.rootPassword|auth.enabled=true
 unless auth.enabled|auth.rootPassword=a
 digest|image.digest=latest
+users|tls.users={root}
+tls.users has no effect|tls.users={shop},tls.source=existingSecrets
 runbookBaseUrl|monitoring.runbookBaseUrl=git.example.com
 END
 }
@@ -198,7 +200,7 @@ check_upgrade_and_lost_volume() {
 check_auth() {
   local password
   for password in first second; do
-    upgrade --set "auth.enabled=true,auth.rootPassword=$password"
+    upgrade --set "auth.enabled=true,auth.rootPassword=$password,tls.users={shop}"
     kill_pod controller
     start_controller
     eventually bash -c ': </dev/tcp/controller/2381'
@@ -208,6 +210,18 @@ check_auth() {
   "${get[@]}" --user root:second
   rejects "authentication failed" "${get[@]}" --user root:first
   rejects "permission denied" "${get[@]}"
+
+  # The certificate of an application has the permissions of its user, and no others.
+  local root=(client kontiki.store.svc:2379)
+  "${root[@]}" role add shop
+  "${root[@]}" role grant-permission shop readwrite /shop/ --prefix
+  "${root[@]}" user add shop --no-password
+  "${root[@]}" user grant-role shop shop
+  write_secret kontiki-user-shop-tls "$scratch/shop"
+  local shop=("${root[@]}" --cert "$scratch/shop/tls.crt" --key "$scratch/shop/tls.key")
+  "${shop[@]}" put /shop/colour red
+  rejects "permission denied" "${shop[@]}" get colour
+  rejects "permission denied" "${shop[@]}" user list
 }
 
 check_resize() {

@@ -109,6 +109,9 @@ tls:
   validityDays: 365
   # Further DNS names under which clients reach the cluster.
   extraDnsNames: []
+  # The user names of applications. For each, the Secret NAME-user-USER-tls holds a certificate with that name. With
+  # auth.enabled, it has only the permissions that you give to the user.
+  users: []
   certManager:
     # The issuer of the server and client certificates, such as {kind: ClusterIssuer, name: internal}. Everyone
     # who can get a certificate from it can connect. By default, the chart creates a CA for this cluster.
@@ -117,6 +120,7 @@ tls:
   existingSecrets:
     server: ""
     peer: ""
+    # The certificate of root, for the chart's own pods.
     client: ""
 
 backup:

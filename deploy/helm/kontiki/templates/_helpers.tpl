@@ -68,6 +68,9 @@ the token, and the cluster's ID is the start of the SHA-1 of that ID in binary. 
 {{- define "kontiki.secret" -}}
 {{- $root := first . -}}
 {{- if eq $root.Values.tls.source "existingSecrets" -}}
+{{- if $root.Values.tls.users -}}
+{{- fail "tls.users has no effect with tls.source=existingSecrets; issue those certificates from your own CA" -}}
+{{- end -}}
 {{ get $root.Values.tls.existingSecrets (last .) | required (printf "tls.existingSecrets.%s must name a Secret" (last .)) }}
 {{- else -}}
 {{ include "kontiki.name" $root }}-{{ last . }}-tls
@@ -98,11 +101,16 @@ client:
   commonName: root
   dnsNames: []
   ipAddresses: []
-{{- if .Values.auth.enabled }}
-{{- /* No user has this name, so the certificate only lets a client connect and log in with a password. */}}
+{{- /* No user has this name, so with authentication, the certificate only lets a client log in with a password. */}}
 login:
   ca: client
   commonName: {{ $name }}-login
+  dnsNames: []
+  ipAddresses: []
+{{- range .Values.tls.users }}
+user-{{ . }}:
+  ca: client
+  commonName: {{ quote . }}
   dnsNames: []
   ipAddresses: []
 {{- end }}

@@ -41,7 +41,7 @@ metadata:
   {{- include "kontiki.metadata" (list $ (printf "-%s-tls" $role) "tls") | nindent 2 }}
 spec:
   secretName: {{ $name }}-{{ $role }}-tls
-  commonName: {{ $spec.commonName }}
+  commonName: {{ quote $spec.commonName }}
   {{- with $spec.dnsNames }}
   dnsNames: {{ toJson . }}
   {{- end }}
