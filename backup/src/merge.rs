@@ -13,7 +13,6 @@ use engine::mvcc::RowKey;
 use engine::snapshot::bbolt::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
 use engine::snapshot::bbolt::{BucketRows, PageOutput, TreeWriter, lease_value};
 use engine::types::Revision;
-use engine::wire;
 use net::pb::etcdserverpb::{AlarmMember, AlarmType};
 use net::pb::mvccpb::KeyValue;
 use prost::Message;

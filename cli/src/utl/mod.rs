@@ -22,8 +22,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki utl verify /var/lib/kontiki/data
   kontiki utl snapshot export /var/lib/kontiki/data backup.db
-  kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data \\
-    --bump-revision 1000000000 --mark-compacted";
+  kontiki utl snapshot status backup.db";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

@@ -25,15 +25,15 @@ use crate::output::note;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  Move a single-member cluster whose clients stopped writing before the snapshot:
-    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data \\
-      --initial-cluster-token restore-1 --bump-revision 0
-
   Restore the first of three members, which had fewer than a billion revisions after the snapshot:
     kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data --name m1 \\
       --initial-advertise-peer-urls http://10.0.0.1:2380 \\
       --initial-cluster m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380 \\
       --initial-cluster-token restore-1 --bump-revision 1000000000 --mark-compacted
+
+  Move a single-member cluster whose clients stopped writing before the snapshot:
+    kontiki utl snapshot restore backup.db --data-dir /var/lib/kontiki/data \\
+      --initial-cluster-token restore-1 --bump-revision 0
 
 For every restore, choose a token that the cluster has never had, and use it on all members.";
 
@@ -44,8 +44,8 @@ would miss changes without an error, and the snapshot does not show how far its 
 Add one of these, with the same value on every member:
   --bump-revision N --mark-compacted
       starts N revisions later, and makes watchers read their keys again. N must exceed the number of
-      revisions since the snapshot, including the bump of any restore since then. 1000000000 covers a
-      week of 1,500 writes per second.
+      revisions since the snapshot, including the bump of any restore since then. Without such a
+      restore, 1000000000 covers a week of 1,500 writes per second.
   --bump-revision 0
       keeps the revisions and the history. Use it for a planned move, in which the writes stopped
       before the snapshot, or for a copy that no client of the old cluster will use.
