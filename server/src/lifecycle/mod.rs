@@ -18,6 +18,7 @@ mod certificates;
 pub(crate) mod error;
 mod greeting;
 mod host_limits;
+mod import_log;
 mod install_progress;
 mod io_backend;
 pub(crate) mod listeners;

@@ -17,6 +17,7 @@ use storage::pager::check_smallest_index_lockable;
 
 use super::error::RunError;
 use super::host_limits;
+use super::import_log::log_import_event;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
@@ -25,7 +26,7 @@ use crate::bootstrap::{ForcedMember, bootstrap};
 use crate::config::{Config, TlsInfo};
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
-use crate::migration::import::{ImportPreview, import};
+use crate::migration::import::{ImportEvent, ImportPreview, import};
 use crate::migration::rollback;
 use crate::process::reexec::{inherited_listing, was_reexeced};
 use crate::process::signals::Signals;
@@ -104,8 +105,9 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
             check_may_force(&local, &etcd.peer_urls(), peer_tls, log)?;
             must_ask_peers = false;
         }
+        let on_event = |event: ImportEvent<'_>| log_import_event(event, &config.data_dir, log);
         // A signal may terminate the process at any point of the import, which the next start then repeats.
-        import(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config), LOCK_WAIT, log)
+        import(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config), LOCK_WAIT, &on_event)
             .map_err(|error| RunError::Import(error.into()))?;
     }
     if must_ask_peers {

@@ -16,6 +16,7 @@
 mod ambiguity;
 mod entry;
 mod error;
+mod event;
 mod pinned;
 mod prepare;
 mod preview;
@@ -23,11 +24,10 @@ mod quota;
 mod source;
 mod wal;
 
-use std::cell::Cell;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use engine::replica::mark_imported;
 use recovery::snapshot_file::read::Database;
@@ -42,6 +42,8 @@ use storage::wal::{self as kontiki_wal, HardState};
 pub use self::entry::ApplyLimits;
 pub(super) use self::entry::{MEMBERSHIP_CHANGE, REQUEST};
 pub use self::error::ImportError;
+pub use self::event::{ImportEvent, ImportPosition};
+use self::event::{OnEvent, Progress};
 use self::prepare::{CaughtUp, PreparedDir};
 pub use self::prepare::{
     PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, Unfit, recorded_difference,
@@ -58,10 +60,6 @@ use crate::datadir::{
     lock_dir, make_dir, remove_file, rename, stamp, sync_dir,
 };
 use crate::runtime::random;
-use crate::telemetry::logging::Logger;
-
-/// The time between two progress messages.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The space that a WAL needs in addition to its entries: its first segment and the preallocated ones.
 const WAL_OVERHEAD_BYTES: u64 = 32 << 20;
@@ -100,7 +98,7 @@ pub fn import(
     wal_dir: Option<&Path>,
     limits: ApplyLimits,
     wait: Duration,
-    log: &Logger,
+    on_event: &dyn Fn(ImportEvent<'_>),
 ) -> Result<(), ImportError> {
     let paths = Paths::new(data_dir, wal_dir);
     let member = &paths.member;
@@ -109,38 +107,42 @@ pub fn import(
         return Err(DataDirError::InitializedConcurrently(member.clone()).into());
     }
     if paths.is_owned_by_etcd() || !is_changing_servers(member) {
-        log.info("importing etcd's data directory", &[("data-dir", &data_dir)]);
+        on_event(ImportEvent::Began);
         paths.check_snap_is_movable()?;
         // An interrupted handover may have left its outer guard, although etcd's files are still in place.
         paths.give_to_etcd()?;
-        convert(&paths, limits, wait, log)?;
+        convert(&paths, limits, wait, on_event)?;
     }
     paths.give_to_kontiki()?;
     if paths.has(IDENTITY_ROLLBACK) {
         rename(member, IDENTITY_ROLLBACK, IDENTITY)?;
-        log.warn("cancelled an interrupted rollback to etcd", &[("data-dir", &data_dir)]);
+        on_event(ImportEvent::CancelledRollback);
         return Ok(());
     }
     rename(member, IDENTITY_IMPORT, IDENTITY)?;
-    log.info("imported etcd's data directory, and kept etcd's files", &[("data-dir", &data_dir)]);
+    on_event(ImportEvent::Imported);
     Ok(())
 }
 
 /// Performs steps 1 and 2, with a prepared store if there is one that fits.
-fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> Result<(), ImportError> {
-    let warn = |reason: &dyn std::error::Error| {
-        log.warn("cannot use the prepared store; importing in full", &[("reason", &reason.to_string())]);
-    };
+fn convert(
+    paths: &Paths,
+    limits: ApplyLimits,
+    wait: Duration,
+    on_event: OnEvent<'_>,
+) -> Result<(), ImportError> {
+    let warn = |reason: &dyn std::error::Error| on_event(ImportEvent::RejectedPreparedStore(reason));
     let prepared = PreparedDir::claim(&paths.member).inspect_err(|error| warn(error)).unwrap_or(None);
     if let Some(dir) = &prepared {
-        match prepare::catch_up(dir, paths, limits).map(|store| adopt(paths, dir, &store, limits, wait, log))
+        match prepare::catch_up(dir, paths, limits)
+            .map(|store| adopt(paths, dir, &store, limits, wait, on_event))
         {
             Ok(Ok(())) => return Ok(prepared.map_or(Ok(()), PreparedDir::discard)?),
             Ok(Err(error)) => warn(&error),
             Err(error) => warn(&error),
         }
     }
-    convert_in_full(paths, prepared, limits, wait, log)
+    convert_in_full(paths, prepared, limits, wait, on_event)
 }
 
 /// Performs step 2 by moving the prepared `store` out of `dir`. If that fails, the new files are removed again.
@@ -150,24 +152,20 @@ fn adopt(
     store: &CaughtUp,
     limits: ApplyLimits,
     wait: Duration,
-    log: &Logger,
+    on_event: OnEvent<'_>,
 ) -> Result<(), ImportError> {
     // The store may still hold compacted versions, which a full import leaves out.
     check_quota(store.store_bytes, limits)?;
-    store.warnings.iter().for_each(|warning| log.warn(warning, &[]));
+    store.warnings.iter().for_each(|warning| on_event(ImportEvent::Warning(warning)));
     let _wal_lock = clear_for_import(paths, wait)?;
     check_import_space(paths, store.log.entries.iter().map(|entry| entry.data.len() as u64).sum(), 0)?;
     write_own_files(paths, &store.log, |_| Ok(dir.move_store(&paths.member)?))?;
-    log.info(
-        "imported the prepared store",
-        &[
-            ("cluster-id", &format!("{:x}", store.log.identity.cluster)),
-            ("local-member-id", &format!("{:x}", store.log.identity.member)),
-            ("applied-index", &store.applied.index),
-            ("commit-index", &store.log.hard_state.commit),
-            ("compared-versions", &store.compared_versions),
-        ],
-    );
+    let position = ImportPosition {
+        identity: store.log.identity,
+        applied_index: store.applied.index,
+        commit_index: store.log.hard_state.commit,
+    };
+    on_event(ImportEvent::AdoptedPreparedStore { position, compared_versions: store.compared_versions });
     Ok(())
 }
 
@@ -178,22 +176,21 @@ fn convert_in_full(
     prepared: Option<PreparedDir>,
     limits: ApplyLimits,
     wait: Duration,
-    log: &Logger,
+    on_event: OnEvent<'_>,
 ) -> Result<(), ImportError> {
     let source = EtcdMember::read(paths, limits, EtcdState::Stopped)?;
-    log.info(
-        "read etcd's WAL",
-        &[
-            ("cluster-id", &format!("{:x}", source.identity.cluster)),
-            ("local-member-id", &format!("{:x}", source.identity.member)),
-            ("database", &source.database.path),
-            ("applied-index", &source.applied.index),
-            ("commit-index", &source.hard_state.commit),
-            ("unapplied-entries", &source.entries.len()),
-        ],
-    );
-    source.warnings.iter().for_each(|warning| log.warn(warning, &[]));
-    let progress = Progress::new(log);
+    let position = ImportPosition {
+        identity: source.identity,
+        applied_index: source.applied.index,
+        commit_index: source.hard_state.commit,
+    };
+    on_event(ImportEvent::ReadWal {
+        position,
+        database: &source.database.path,
+        unapplied_entries: source.entries.len(),
+    });
+    source.warnings.iter().for_each(|warning| on_event(ImportEvent::Warning(warning)));
+    let progress = Progress::new(on_event);
     let read_at = |buffer: &mut [u8], offset: u64| {
         progress.on_read(buffer.len());
         source.database.read_at(buffer, offset)
@@ -209,7 +206,7 @@ fn convert_in_full(
     progress.begin("checking etcd's database", database.size_bytes());
     let plan = RestorePlan::new(&database, 0).map_err(damaged)?;
     for warning in plan.warnings() {
-        log.warn(warning, &[]);
+        on_event(ImportEvent::Warning(warning));
     }
     progress.begin("converting etcd's database", database.size_bytes());
     write_own_files(paths, &source.log(), |disk| {
@@ -233,42 +230,6 @@ fn clear_for_import(paths: &Paths, wait: Duration) -> Result<File, ImportError> 
     }
     remove_own_files(paths, Evidence::UnfinishedCopy)?;
     Ok(wal_lock)
-}
-
-/// Logs how much of the database each pass has read.
-struct Progress<'a> {
-    log: &'a Logger,
-    /// The message and the size of the database in bytes.
-    pass: Cell<(&'static str, u64)>,
-    read_bytes: Cell<u64>,
-    logged_at: Cell<Instant>,
-}
-
-impl Progress<'_> {
-    fn new(log: &Logger) -> Progress<'_> {
-        let pass = Cell::new(("opening etcd's database", 0));
-        Progress { log, pass, read_bytes: Cell::new(0), logged_at: Cell::new(Instant::now()) }
-    }
-
-    fn begin(&self, message: &'static str, total_bytes: u64) {
-        self.pass.set((message, total_bytes));
-        self.read_bytes.set(0);
-        self.report();
-    }
-
-    fn on_read(&self, len: usize) {
-        self.read_bytes.set(self.read_bytes.get() + len as u64);
-        if self.logged_at.get().elapsed() >= PROGRESS_INTERVAL {
-            self.report();
-        }
-    }
-
-    fn report(&self) {
-        let (message, total_bytes) = self.pass.get();
-        // The check of a store with millions of keys reads the database several times, and so exceeds the total.
-        self.log.info(message, &[("read-bytes", &self.read_bytes.get()), ("total-bytes", &total_bytes)]);
-        self.logged_at.set(Instant::now());
-    }
 }
 
 /// Checks that Kontiki's files fit beside etcd's. Returns their estimated size in bytes, and whether that

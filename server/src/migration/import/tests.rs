@@ -20,7 +20,6 @@ use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE,
 use super::*;
 use crate::datadir::{DirState, GUARD, INDEX, inspect, member_dir};
 use crate::migration::rollback::{RollbackError, RollbackOutcome, RollbackSettings, roll_back};
-use crate::telemetry::logging::Options;
 use crate::version::EtcdVersion;
 
 pub(super) const LIMITS: ApplyLimits =
@@ -383,8 +382,7 @@ impl EtcdDir {
     }
 
     pub(super) fn import_within(&self, quota_bytes: Option<u64>) -> Result<(), ImportError> {
-        let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
-        import(self.0.path(), None, ApplyLimits { quota_bytes, ..LIMITS }, Duration::ZERO, &log)
+        import(self.0.path(), None, ApplyLimits { quota_bytes, ..LIMITS }, Duration::ZERO, &|_| {})
     }
 
     pub(super) fn roll_back(&self) -> Result<RollbackOutcome, RollbackError> {
