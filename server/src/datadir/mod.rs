@@ -27,6 +27,7 @@ pub(crate) mod guard;
 mod identity;
 pub(crate) mod inspect;
 pub(crate) mod lock;
+mod random;
 mod restoring;
 pub(crate) mod stamp;
 
@@ -44,6 +45,7 @@ use storage::disk::record::Recorder;
 pub use error::DataDirError;
 pub use identity::{Identity, IdentityError};
 pub use inspect::{DirState, Inspection, check_no_member_below, inspect};
+pub use random::random;
 
 const MEMBER: &str = "member";
 pub(crate) const GUARD: &str = "snap";

@@ -12,8 +12,7 @@ use std::path::Path;
 
 use storage::deletion::{self, Evidence};
 
-use super::{DataDirError, list, sync_dir};
-use crate::runtime::random;
+use super::{DataDirError, list, random, sync_dir};
 
 const SUFFIX: &str = ".stamp";
 

@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use futures_lite::future;
 
+pub use crate::datadir::random;
 pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, replica_pool_size};
 pub(crate) use cpu_clock::CpuClock;
 pub(crate) use notify::LocalNotify;
 pub(crate) use shared_sockets::{SharedSocket, SharedSockets};
 pub(crate) use slots::Stage;
 pub(crate) use stream::{Listener, Stream};
-pub use system::random;
 pub(crate) use system::wall_clock;
 pub(crate) use tls_stream::TlsStream;
 pub(crate) use uring::{Ring, current_ring, try_uring};

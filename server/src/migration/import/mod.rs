@@ -57,9 +57,8 @@ use super::handover::{KeptFiles, Paths};
 use crate::datadir::{
     DataDir, DataDirError, ETCD_SNAP, ETCD_WAL, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK,
     Identity, WAL, clear_unfinished, create_file, free_bytes_in, inspect, is_changing_servers, list,
-    lock_dir, make_dir, remove_file, rename, stamp, sync_dir,
+    lock_dir, make_dir, random, remove_file, rename, stamp, sync_dir,
 };
-use crate::runtime::random;
 
 /// The space that a WAL needs in addition to its entries: its first segment and the preallocated ones.
 const WAL_OVERHEAD_BYTES: u64 = 32 << 20;

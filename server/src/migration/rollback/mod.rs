@@ -37,9 +37,8 @@ use super::import;
 use crate::datadir::{
     DataDir, DataDirError, DirState, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, IDENTITY, IDENTITY_IMPORT,
     IDENTITY_ROLLBACK, Identity, create_file, etcd_segments, free_bytes_in, inspect, lock_dir, make_dir,
-    remove_file, rename, sync_dir,
+    random, remove_file, rename, sync_dir,
 };
-use crate::runtime::random;
 use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 
 /// The temporary name of etcd's directory `snap`, in `member`.
