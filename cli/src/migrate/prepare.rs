@@ -1,6 +1,6 @@
 //! `kontiki migrate prepare`: rehearses beside a running etcd member, and leaves a store for the switch.
 //!
-//! The server's own code does the work. This module only presents its events and its result.
+//! The crate `migration` does the work. This module only presents its events and its result.
 
 use std::ffi::OsString;
 use std::io;
@@ -16,6 +16,7 @@ use server::migration::import::{
     PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, remove_preparation,
 };
 use server::process::signals::Signals;
+use server::telemetry::metrics::resident_bytes;
 
 use crate::exit;
 use crate::output::{Progress, counted, note, print_line, print_report, size};
@@ -105,9 +106,10 @@ pub(super) fn run(args: PrepareArgs) -> Result<ExitCode, PrepareToolError> {
     };
     let mut display = EventDisplay { prints_status: follow, ..EventDisplay::default() };
     let end = rehearsal.run(&mut |event| display.show(event));
+    let memory = display.memory();
     drop(display);
     let text = match end? {
-        RehearsalEnd::Prepared(report) => describe(&report),
+        RehearsalEnd::Prepared(report) => describe(&report, &memory),
         RehearsalEnd::GivenUp => {
             "The switch or --remove has asked for the prepared store, so the rehearsal ends.\n".into()
         }
@@ -134,6 +136,8 @@ struct EventDisplay {
     /// When the first and the last line of status were printed, and the index and the lag in the last one.
     status: Option<(Instant, Instant, (u64, u64))>,
     has_warned_of_quota: bool,
+    /// The resident memory of this process after the last round, when the store was open.
+    memory_bytes: Option<u64>,
 }
 
 impl EventDisplay {
@@ -154,9 +158,17 @@ impl EventDisplay {
                 self.show_progress("Verifying the store", permille.into(), 1000)
             }
             RehearsalEvent::Warning(text) => note(format_args!("warning: {text}")),
-            RehearsalEvent::Compared(report) if self.prints_status => self.show_status(report),
-            RehearsalEvent::Compared(_) => {}
+            RehearsalEvent::Compared(report) => {
+                self.memory_bytes = resident_bytes();
+                if self.prints_status {
+                    self.show_status(report);
+                }
+            }
         }
+    }
+
+    fn memory(&self) -> String {
+        self.memory_bytes.map_or("unknown".to_owned(), size)
     }
 
     fn show_progress(&mut self, label: &str, done: u64, total: u64) {
@@ -178,7 +190,7 @@ impl EventDisplay {
         let _ = print_line(format_args!(
             "{} {}",
             humantime::format_rfc3339_seconds(SystemTime::now()),
-            status(report)
+            status(report, &self.memory())
         ));
         if report.usage.deserves_warning() && !std::mem::replace(&mut self.has_warned_of_quota, true) {
             note(format_args!("warning: {}", report.usage));
@@ -186,17 +198,16 @@ impl EventDisplay {
     }
 }
 
-fn status(report: &RehearsalReport) -> String {
+fn status(report: &RehearsalReport, memory: &str) -> String {
     let RehearsalReport { index, applied_entries, compared_versions, lag_entries, .. } = report;
     format!(
         "prepared at entry {index}: applied {applied_entries}, compared {compared_versions}, lag {lag_entries}, store {}, \
-         memory {}",
+         memory {memory}",
         size(report.usage.store_bytes),
-        memory(report),
     )
 }
 
-fn describe(report: &RehearsalReport) -> String {
+fn describe(report: &RehearsalReport, memory: &str) -> String {
     let RehearsalReport { member_id, index, revision, usage, .. } = report;
     let entries = |count| if count == 1 { "1 entry".to_owned() } else { format!("{count} entries") };
     let quota = usage
@@ -209,7 +220,7 @@ fn describe(report: &RehearsalReport) -> String {
          Compared  {} of keys, and the revision, leases, users, alarms and members, with no difference\n\
          Lag       {} behind this member's WAL\n\
          Store     {}; etcd's database has {}, and {quota}\n\
-         Memory    {}\n\
+         Memory    {memory}\n\
          {warning}\n\
          {LIMITS}\n",
         entries(report.applied_entries),
@@ -217,12 +228,7 @@ fn describe(report: &RehearsalReport) -> String {
         entries(report.lag_entries),
         size(usage.store_bytes),
         size(report.database_bytes),
-        memory(report),
     )
-}
-
-fn memory(report: &RehearsalReport) -> String {
-    report.memory_bytes.map_or("unknown".to_owned(), size)
 }
 
 #[cfg(test)]

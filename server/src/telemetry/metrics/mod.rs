@@ -27,6 +27,6 @@ mod tests;
 
 pub(crate) use local::ThreadMetrics;
 pub(crate) use peer::{PeerMetrics, PeerSeries};
-pub(crate) use process::resident_bytes;
+pub use process::resident_bytes;
 pub(crate) use registry::Metrics;
 pub(crate) use summary::MetricsSummary;

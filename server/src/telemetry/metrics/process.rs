@@ -25,7 +25,7 @@ pub(super) struct ProcessStats {
 }
 
 /// Returns the resident memory of this process in bytes, if it can be read.
-pub(crate) fn resident_bytes() -> Option<u64> {
+pub fn resident_bytes() -> Option<u64> {
     ProcessStats::read().resident_bytes.map(|bytes| bytes as u64)
 }
 

@@ -26,7 +26,6 @@ use crate::migration::import::error::ImportError;
 use crate::migration::import::preview::confirm;
 use crate::migration::import::quota::QuotaUsage;
 use crate::migration::import::source::{DatabaseFile, EtcdMember, EtcdState, StoredState};
-use crate::telemetry::metrics::resident_bytes;
 
 /// The percentage of the time for which a first build works. It doubles with each build that is discarded, because a build
 /// must fit between two compactions.
@@ -108,8 +107,6 @@ pub struct RehearsalReport {
     pub usage: QuotaUsage,
     /// The size of etcd's database in bytes, as etcd counts it against the quota.
     pub database_bytes: u64,
-    /// The resident memory of this process in bytes, if it is known.
-    pub memory_bytes: Option<u64>,
 }
 
 /// The way in which a successful rehearsal has ended.
@@ -387,11 +384,11 @@ impl Run<'_> {
                 written = Some(record.clone());
                 written_at = Instant::now();
             }
+            (self.on_event)(RehearsalEvent::Compared(&report));
             if is_last {
                 rounds.store.stop()?;
                 return Ok(report);
             }
-            (self.on_event)(RehearsalEvent::Compared(&report));
             self.report = Some(report);
             self.pause(
                 if self.settings.follows { ROUND_PAUSE } else { Duration::ZERO },
@@ -556,7 +553,6 @@ impl Rounds<'_> {
             lag_entries: tail.log.entries.last().map_or(0, |last| last.id.index.saturating_sub(index)),
             usage: QuotaUsage { store_bytes: self.store.size_bytes(), quota_bytes: limits.quota_bytes },
             database_bytes,
-            memory_bytes: resident_bytes(),
         })
     }
 }
