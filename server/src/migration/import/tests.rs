@@ -13,6 +13,7 @@ use engine::types::{LeaseId, Member};
 use net::pb::wire::{put_len_prefix, put_varint_field};
 use proptest::prelude::*;
 use raft::MemberId;
+use service::version::EtcdVersion;
 use storage::wal::EntryId;
 
 use super::entry::Effect;
@@ -20,7 +21,6 @@ use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE,
 use super::*;
 use crate::datadir::{DirState, GUARD, INDEX, inspect, member_dir};
 use crate::migration::rollback::{RollbackError, RollbackOutcome, RollbackSettings, roll_back};
-use crate::version::EtcdVersion;
 
 pub(super) const LIMITS: ApplyLimits =
     ApplyLimits { learners_max: 1, lease_ttl_min_seconds: 2, quota_bytes: None };

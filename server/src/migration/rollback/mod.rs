@@ -27,6 +27,7 @@ use engine::types::Revision;
 use recovery::offline::export::ExportError;
 use recovery::offline::rollback::RollbackSource;
 use rustix::fs::{FallocateFlags, fallocate};
+use service::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 use storage::deletion::{self, Evidence};
 use storage::disk::file::FileDisk;
 use storage::wal;
@@ -39,7 +40,6 @@ use crate::datadir::{
     IDENTITY_ROLLBACK, Identity, create_file, etcd_segments, free_bytes_in, inspect, lock_dir, make_dir,
     random, remove_file, rename, sync_dir,
 };
-use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 
 /// The temporary name of etcd's directory `snap`, in `member`.
 const NEW_SNAP: &str = "snap.rollback";

@@ -21,7 +21,9 @@ use super::error::Unfit;
 use crate::datadir::{DataDirError, create_file, remove_file, rename};
 use crate::migration::import::entry::ApplyLimits;
 use crate::migration::import::wal::{EtcdLog, ResumePoint, WalPosition};
-use crate::version;
+
+/// The release of Kontiki, which all crates share.
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 const RECORD_NEW: &str = "record.new";
 
@@ -59,7 +61,7 @@ impl Record {
         revision: Revision,
     ) -> Record {
         let mut record = Record {
-            release: version::KONTIKI.to_owned(),
+            release: RELEASE.to_owned(),
             cluster_id: identity.cluster,
             member_id: identity.member.0,
             learners_max: limits.learners_max,
@@ -128,7 +130,7 @@ impl Record {
         }
         let json = contents.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let Release { release } = serde_json::from_slice(json).map_err(|_| Unfit::DamagedRecord)?;
-        if release != version::KONTIKI {
+        if release != RELEASE {
             return Err(Unfit::OtherRelease(release));
         }
         serde_json::from_slice(json)
