@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use std::time::UNIX_EPOCH;
 
 use clap::Args;
+use datadir::DirState;
 use server::checks::{DryRun, dry_run};
 use server::config::{ClusterState, Config, Loaded};
-use server::datadir::DirState;
 use server::lifecycle::load_config;
 use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 

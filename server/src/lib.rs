@@ -2,7 +2,7 @@
 //!
 //! The `raft`, `storage`, `engine`, `net` and `service` crates provide state machines that do no I/O. This
 //! crate feeds them network input, disk completions and the time, and carries out the work that they return.
-//! [`run`] starts a member from a [`Config`]. [`DataDir`] gives the offline tools access to a data directory.
+//! [`run`] starts a member from a [`Config`]. The crates `datadir` and `migration` prepare its files.
 //!
 //! One *replica thread* runs Raft, the WAL and apply. On larger hosts, additional *frontend threads* accept
 //! client connections, serve reads and watches, and forward all other requests to the replica thread
@@ -19,8 +19,8 @@
 //! | `tasks` | components that run beside the replica's event loop, such as automatic compaction |
 //! | `conn`, `peers`, `disk_io` | client connections, peer connections and disk operations |
 //! | `context` | the state that all tasks of one thread share |
-//! | [`migration`], [`process`] | the import from etcd and the rollback; signals, systemd and re-execution |
-//! | [`bootstrap`], [`datadir`], [`tls`], [`config`] | cluster bootstrap, the data directory, TLS and flags |
+//! | [`process`] | signals, systemd and re-execution |
+//! | [`bootstrap`], [`tls`], [`config`] | cluster bootstrap, TLS and flags |
 //! | `runtime`, [`telemetry`], [`version`] | the I/O backends, logs and metrics, and version numbers |
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
@@ -47,11 +47,9 @@ pub mod config;
 mod conn;
 mod context;
 mod damage;
-pub mod datadir;
 mod disk_io;
 mod http;
 pub mod lifecycle;
-pub mod migration;
 mod peers;
 pub mod process;
 mod runtime;
@@ -63,5 +61,4 @@ pub mod tls;
 pub mod version;
 
 pub use config::Config;
-pub use datadir::DataDir;
 pub use lifecycle::run;

@@ -176,7 +176,7 @@ fn older_and_newer_formats_are_rejected() -> Result<()> {
     let server = Server::start(binary, &[])?;
     expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
     let (_, site) = server.terminate()?;
-    // The layout is documented in `server/src/datadir/identity.rs`. Format 1 ends after the IDs.
+    // The layout is documented in `datadir/src/identity.rs`. Format 1 ends after the IDs.
     let path = site.member_dir().join("identity");
     let intact = fs::read(&path)?;
     let in_format = |format: u8| {

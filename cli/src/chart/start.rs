@@ -11,7 +11,7 @@ use std::{env, fs};
 
 use clap::Args;
 use client::Endpoint;
-use server::datadir::{self, DirState};
+use datadir::DirState;
 use storage::deletion;
 use tokio::time::{sleep, timeout};
 

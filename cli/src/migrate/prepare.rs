@@ -10,13 +10,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use server::datadir::member_dir;
-use server::lifecycle::apply_limits;
-use server::migration::import::{
+use datadir::member_dir;
+use migration::rehearsal::{
     PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, remove_preparation,
 };
+use server::lifecycle::apply_limits;
 use server::process::signals::Signals;
-use server::telemetry::metrics::resident_bytes;
+use server::telemetry::resident_bytes;
 
 use crate::exit;
 use crate::output::{Progress, counted, note, print_line, print_report, size};

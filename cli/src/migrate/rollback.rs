@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 use clap::Args;
+use datadir::LOCK_WAIT;
+use migration::rollback::{self, Conversion, RollbackError, RollbackOutcome, RollbackSettings};
 use server::config::Config;
-use server::datadir::LOCK_WAIT;
-use server::migration::rollback::{self, Conversion, RollbackError, RollbackOutcome, RollbackSettings};
 use server::version::EtcdVersion;
 
 use crate::exit;

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use datadir::{DataDirError, member_dir};
 use recovery::plan::PlanError;
 use recovery::snapshot_file::read;
-use server::datadir::{DataDirError, member_dir};
 use storage::shell;
 
 use super::set_aside::UNFINISHED;

@@ -6,8 +6,8 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use datadir::{DataDirError, DirState, inspect, member_dir};
 use server::config::Config;
-use server::datadir::{DataDirError, DirState, inspect, member_dir};
 use storage::disk::FileName;
 use tempfile::TempDir;
 

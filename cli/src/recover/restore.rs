@@ -7,11 +7,11 @@ use std::fs::File;
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
+use datadir::member_dir;
 use recovery::plan::{Plan, member_names};
 use recovery::snapshot_file::read;
 use recovery::source::{MemberExportError, last_write};
 use server::config::Config;
-use server::datadir::member_dir;
 
 use super::error::RecoverError;
 use super::files::{JsonFile, PLAN_FILE, PLAN_SNAPSHOT, flags_of};

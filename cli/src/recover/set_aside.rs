@@ -17,7 +17,7 @@ use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
-use server::datadir::member_dir;
+use datadir::member_dir;
 use storage::deletion::rename_without_replacing;
 use storage::disk::FileName;
 
@@ -165,8 +165,8 @@ fn sync(dir: &Path) -> Result<(), RecoverError> {
 
 #[cfg(test)]
 mod tests {
+    use datadir::{DataDir, DirState, Identity, inspect};
     use engine::types::MemberId;
-    use server::datadir::{DataDir, DirState, Identity, inspect};
 
     use super::*;
 

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
+use datadir::DataDirError;
 use engine::salvage::LossReport;
 use recovery::offline::export::{ExportOptions, Exported};
 use recovery::source::{MemberExport, MemberExportError, SourceSummary, export_member};
-use server::datadir::DataDirError;
 use storage::deletion::{self, Evidence};
 use storage::disk::file::FileDisk;
 use storage::disk::mem::MemDisk;

@@ -1,7 +1,7 @@
 //! `kontiki utl delete-etcd-files`, which follows an import of etcd's data.
 
-use server::datadir::{DataDir, LOCK_WAIT};
-use server::migration::import::{self, ImportError};
+use datadir::{DataDir, LOCK_WAIT};
+use migration::import::{self, ImportError};
 
 use super::member::DirArgs;
 

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use datadir::{DataDir, DataDirError, LOCK_WAIT};
 use engine::progress::StageProgress;
 use engine::replica;
-use server::datadir::{DataDir, DataDirError, LOCK_WAIT};
 use storage::disk::file::FileDisk;
 use storage::shell;
 
@@ -83,7 +83,7 @@ pub(crate) fn progress_printer() -> impl FnMut(StageProgress) {
 mod tests {
     use std::fs;
 
-    use server::datadir::Identity;
+    use datadir::Identity;
 
     use super::*;
     use engine::types::MemberId;

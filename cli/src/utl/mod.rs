@@ -93,7 +93,7 @@ pub(crate) enum UtlError {
     #[error(transparent)]
     Status(#[from] status::StatusError),
     #[error(transparent)]
-    Import(#[from] server::migration::import::ImportError),
+    Import(#[from] migration::import::ImportError),
 }
 
 /// The text that a command prints, and how it has ended.

@@ -8,12 +8,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, value_parser};
+use datadir::{DataDir, DataDirError, Identity, member_dir};
 use recovery::snapshot_file::read::{self, Database};
 use recovery::snapshot_file::restore::{self, RestorePlan, RestoreTarget};
 use server::bootstrap;
 use server::config::flags::{Invocation, StartupError};
 use server::config::{self, Config, HostInfo, Loaded};
-use server::datadir::{DataDir, DataDirError, Identity, member_dir};
 use storage::deletion::{self, Evidence};
 use storage::disk::DiskError;
 use storage::disk::file::FileDisk;

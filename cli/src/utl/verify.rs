@@ -8,18 +8,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use datadir::DataDirError;
 use engine::replica::open;
 use recovery::offline::verify::{Severity, verify};
 use recovery::snapshot_file::read;
-use server::datadir::DataDirError;
+use recovery::source::MemberExportError;
 use storage::disk::{DiskError, FileName};
+use storage::shell;
 
 use super::export::{self, ExportToolError};
 use super::member::{DirArgs, StoppedMember, progress_printer};
 use super::summary;
 use super::{Outcome, ToolReport};
-use recovery::source::MemberExportError;
-use storage::shell;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VerifyError {
@@ -78,7 +78,7 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         }
         Err(error) => format!("The data cannot be summarized: {error}"),
     }));
-    let is_refounded = server::datadir::is_refounded(dir.path());
+    let is_refounded = datadir::is_refounded(dir.path());
     let has_diverged = disk.path(FileName::Diverged).exists();
     lines.push(if is_refounded {
         format!(
@@ -87,7 +87,7 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
              --initial-cluster.",
             shell::path(dir.path())
         )
-    } else if server::datadir::is_kept_by_rollback(dir.path()) {
+    } else if datadir::is_kept_by_rollback(dir.path()) {
         format!(
             "These files are from before a rollback to etcd, so no server starts on them. To save their data, \
              run:\n  kontiki utl snapshot export {dirs} old.db"

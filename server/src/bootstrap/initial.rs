@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use datadir::Identity;
 use engine::membership::id;
 use engine::types::Member;
 use net::gocompat::url::Url;
 
 use super::error::InvalidUrl;
-use crate::datadir::Identity;
 
 /// The members of a new cluster, as a map from each name to its sorted peer URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

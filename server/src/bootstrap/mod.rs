@@ -26,13 +26,13 @@ use std::cmp::Reverse;
 use std::io;
 use std::time::{Duration, Instant};
 
+use datadir::Identity;
 use engine::replica::handshake::Listing;
 use engine::types::{Member, MemberId};
 use net::gocompat::url::{self, Url};
 
 use crate::config::flags::{DeferredLog, StartupError};
 use crate::config::{ClusterState, Config, Discovery};
-use crate::datadir::Identity;
 use crate::telemetry::logging::{self, Level, Logger};
 use crate::tls::TlsConfigs;
 pub use addresses::default_address;

@@ -4,6 +4,7 @@
 use std::io;
 use std::path::Path;
 
+use datadir::{DirState, check_no_member_below, member_dir};
 use net::gocompat::url::Scheme;
 use net::tls::expiry::CertificateExpiry;
 use rustix::fs::{Access, FsWord, PROC_SUPER_MAGIC, access, statfs};
@@ -14,7 +15,6 @@ use super::certificate_check::{self, CertificateProblem};
 use crate::bootstrap::check_cluster_flags;
 use crate::config::flags::StartupError;
 use crate::config::{ClusterState, Config};
-use crate::datadir::{DirState, check_no_member_below, member_dir};
 use crate::lifecycle::error::RunError;
 use crate::lifecycle::listeners::resolve;
 use crate::lifecycle::startup::{check_host, inspect_data_dir, load_jwt, load_tls};

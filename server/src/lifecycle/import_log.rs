@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::migration::import::ImportEvent;
+use migration::import::ImportEvent;
+
 use crate::telemetry::logging::Logger;
 
 /// Logs `event` of the import of `data_dir`.

@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 
+use datadir::DataDir;
 use storage::disk::record::Recorder;
 use storage::disk::thread::{self, WalThread};
 use storage::wal;
@@ -15,7 +16,6 @@ use super::error::RunError;
 use super::host_limits::ThreadBudget;
 use super::uring_trial;
 use crate::config::Config;
-use crate::datadir::DataDir;
 use crate::disk_io::{RingWal, WalIo};
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;

@@ -34,11 +34,11 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 
+use datadir::member_dir;
 use engine::replica::handshake::StopReason;
 
 use crate::config::flags::Invocation;
 use crate::config::{self, Config, HostInfo, Loaded};
-use crate::datadir::member_dir;
 use crate::process::signals::Signals;
 use crate::process::{bus_error, preinit, reexec};
 pub use crate::runtime::random;

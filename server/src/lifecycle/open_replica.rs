@@ -10,6 +10,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use datadir::DataDir;
 use engine::replica;
 use engine::replica::force_new_cluster::force_new_cluster;
 use engine::replica::open::{self, OpenedReplica};
@@ -20,7 +21,6 @@ use storage::pager::mapping;
 use super::error::RunError;
 use super::install_progress::{InstallProgressDisk, PROGRESS_INTERVAL};
 use crate::damage;
-use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
 use crate::process::reexec::was_reexeced;
 use crate::runtime::random;

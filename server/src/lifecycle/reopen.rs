@@ -23,12 +23,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use datadir::DataDir;
 use engine::replica::open::OpenedReplica;
 use engine::replica::{self, InstallProgress, Replica};
 use tuning::probe::limits::address_space_bytes;
 
 use super::open_replica::ReplicaOpener;
-use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
 use crate::process::reexec::reexec;
 use crate::runtime::CpuClock;

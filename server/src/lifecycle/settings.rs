@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use datadir::Identity;
 use engine::AMPLE_MEMORY_BYTES;
 use engine::lease::LEASE_CHECKPOINT_INTERVAL;
 use engine::membership::{Founding, FoundingId, Origin};
 use engine::replica;
 use engine::types::{Member, MemberId};
 use engine::watch::WatchConfig;
+use migration::import::ApplyLimits;
 use net::gocompat::url::Url;
 use net::grpc;
 use peer::connections::Timeouts;
@@ -17,8 +19,6 @@ use storage::wal;
 use tuning::probe::memory::MemoryLimits;
 
 use crate::config::{AllowList, Config};
-use crate::datadir::Identity;
-use crate::migration::import::ApplyLimits;
 use crate::peers::TransportConfig;
 use crate::runtime::{random, wall_clock};
 use crate::telemetry::logging::Logger;

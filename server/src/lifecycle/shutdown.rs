@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
+use datadir::DataDir;
 use engine::replica::handshake::{Listing, StopReason};
 
 use super::listeners::{self, ListenGuard};
 use crate::config::Config;
 use crate::conn::ConnectionHandler;
-use crate::datadir::DataDir;
 use crate::process::reexec::reexec_as;
 use crate::process::signals::{Signal, Signals};
 use crate::process::systemd;

@@ -6,9 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use datadir::{DataDir, DirState, Identity, LOCK_WAIT};
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
+use migration::import::{ImportEvent, ImportPreview, import};
+use migration::rollback;
 use recovery::offline::peers::read_peer_urls;
 use service::jwt::{Jwt, SignError};
 use storage::disk::file::FileDisk;
@@ -24,10 +27,7 @@ use super::open_replica::{ReplicaOpener, supports_mmap};
 use super::settings::{apply_limits, replica_config, warn_of_small_memory};
 use crate::bootstrap::{ForcedMember, bootstrap};
 use crate::config::{Config, TlsInfo};
-use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
-use crate::migration::import::{ImportEvent, ImportPreview, import};
-use crate::migration::rollback;
 use crate::process::reexec::{inherited_listing, was_reexeced};
 use crate::process::signals::Signals;
 use crate::telemetry::cluster_events::log_data_loss;

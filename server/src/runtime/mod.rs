@@ -27,9 +27,9 @@ use std::time::Duration;
 
 use futures_lite::future;
 
-pub use crate::datadir::random;
 pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, replica_pool_size};
 pub(crate) use cpu_clock::CpuClock;
+pub use datadir::random;
 pub(crate) use notify::LocalNotify;
 pub(crate) use shared_sockets::{SharedSocket, SharedSockets};
 pub(crate) use slots::Stage;

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use datadir::DataDir;
 use engine::replica::Replica;
 
 use crate::context::ThreadContext;
-use crate::datadir::DataDir;
 
 /// The time between two measurements.
 const INTERVAL: Duration = Duration::from_secs(1);

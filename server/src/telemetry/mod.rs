@@ -18,3 +18,5 @@ pub(crate) mod status;
 pub(crate) mod tracing;
 pub(crate) mod transfers;
 pub(crate) mod usage;
+
+pub use metrics::resident_bytes;

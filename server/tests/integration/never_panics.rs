@@ -3,12 +3,12 @@
 
 use std::io;
 
+use datadir::Identity;
 use net::gocompat::duration::GoDuration;
 use net::gocompat::url::Url;
 use proptest::prelude::*;
 use server::config::flags::{Invocation, SECTIONS};
 use server::config::{self, HostInfo};
-use server::datadir::Identity;
 
 fn load(args: &[String], env: &[(String, String)], file: &[u8]) {
     let read_file = |_: &str| -> io::Result<Vec<u8>> { Ok(file.to_vec()) };

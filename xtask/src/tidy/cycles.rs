@@ -1,7 +1,7 @@
 //! Rejects import cycles between the modules of a crate.
 //!
-//! The rule applies to the top-level modules of the crates in [`CRATES`]. In `recovery` and `server`, it also
-//! applies to the children of each folder. In `cli`, it applies only to the files of `undo`.
+//! The rule applies to the top-level modules of the crates in [`CRATES`]. In `migration`, `recovery` and `server`,
+//! it also applies to the children of each folder. In `cli`, it applies only to the files of `undo`.
 //!
 //! A reference from anywhere inside one sibling to anywhere inside another is a dependency between the two.
 //! References between a `mod.rs` and its own descendants are allowed in both directions, but a name that a
@@ -15,9 +15,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::{File, Finding};
 
 /// The source root of each crate that is checked, and the modules to which the rule applies.
-const CRATES: [(&str, Scope); 7] = [
+const CRATES: [(&str, Scope); 9] = [
     ("cli/src/", Scope::Folder("undo")),
+    ("datadir/src/", Scope::TopLevel),
     ("engine/src/", Scope::TopLevel),
+    ("migration/src/", Scope::AllSiblings),
     ("net/src/", Scope::TopLevel),
     ("recovery/src/", Scope::AllSiblings),
     ("server/src/", Scope::AllSiblings),

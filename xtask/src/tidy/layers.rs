@@ -11,16 +11,21 @@ struct Layer {
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 16] = [
+const LAYERS: [Layer; 18] = [
     Layer { folder: "raft", may_use: &[] },
     Layer { folder: "tuning", may_use: &[] },
     Layer { folder: "tests/http2", may_use: &[] },
     Layer { folder: "storage", may_use: &["raft"] },
     Layer { folder: "engine", may_use: &["storage", "raft"] },
     Layer { folder: "recovery", may_use: &["engine", "storage", "raft"] },
+    Layer { folder: "datadir", may_use: &["engine", "storage"] },
     Layer { folder: "net", may_use: &[] },
     Layer { folder: "peer", may_use: &["engine", "storage", "raft"] },
     Layer { folder: "service", may_use: &["peer", "net", "engine", "storage", "raft"] },
+    Layer {
+        folder: "migration",
+        may_use: &["datadir", "service", "net", "recovery", "engine", "storage", "raft"],
+    },
     Layer { folder: "client", may_use: &["net"] },
     Layer { folder: "load", may_use: &["net"] },
     Layer {
@@ -29,13 +34,36 @@ const LAYERS: [Layer; 16] = [
     },
     Layer {
         folder: "server",
-        may_use: &["client", "service", "peer", "net", "recovery", "engine", "storage", "raft", "tuning"],
+        may_use: &[
+            "migration",
+            "datadir",
+            "client",
+            "service",
+            "peer",
+            "net",
+            "recovery",
+            "engine",
+            "storage",
+            "raft",
+            "tuning",
+        ],
     },
     Layer { folder: "backup", may_use: &["client", "net", "recovery", "engine", "storage", "raft"] },
     Layer {
         folder: "cli",
         may_use: &[
-            "server", "backup", "client", "load", "service", "net", "recovery", "engine", "storage", "raft",
+            "server",
+            "backup",
+            "migration",
+            "datadir",
+            "client",
+            "load",
+            "service",
+            "net",
+            "recovery",
+            "engine",
+            "storage",
+            "raft",
             "tuning",
         ],
     },
@@ -105,6 +133,8 @@ const BOUNDARIES: [Boundary; 9] = [
             "net/src/",
             "peer/src/",
             "service/src/",
+            "datadir/src/",
+            "migration/src/",
             "server/src/",
             "cli/src/",
         ],
@@ -122,6 +152,8 @@ const BOUNDARIES: [Boundary; 9] = [
             "net/src/",
             "peer/src/",
             "service/src/",
+            "datadir/src/",
+            "migration/src/",
             "server/src/",
             "cli/src/",
         ],
@@ -134,9 +166,9 @@ const BOUNDARIES: [Boundary; 9] = [
             "storage/src/",
             "engine/src/",
             "recovery/src/",
-            "server/src/datadir/",
+            "datadir/src/",
+            "migration/src/",
             "server/src/lifecycle/",
-            "server/src/migration/",
             "server/src/checks/",
             "server/src/process/",
             "server/src/damage.rs",
@@ -290,6 +322,20 @@ mod tests {
         }
         assert!(!may_use("service", "recovery"));
         assert_eq!(messages("recovery/src/offline/export.rs", "let now = Instant::now();").len(), 1);
+    }
+
+    #[test]
+    fn datadir_and_migration_lie_below_the_server() {
+        let may_use = |user: &str, used: &str| {
+            let manifest = format!("[dependencies]\nkontiki-{used}.workspace = true");
+            messages(&format!("{user}/Cargo.toml"), &manifest).is_empty()
+        };
+        for (higher, lower) in [("migration", "datadir"), ("server", "migration"), ("server", "datadir")] {
+            assert!(may_use(higher, lower) && !may_use(lower, higher), "{higher} and {lower}");
+        }
+        for file in ["datadir/src/lib.rs", "migration/src/import/mod.rs"] {
+            assert_eq!(messages(file, "fs::remove_file(path)?;").len(), 1, "{file}");
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use client::{Endpoint, HttpResponse};
 use engine::types::Member;
+use migration::import::{DatabaseSummary, ImportPreview};
 use net::gocompat::url::Url;
 use serde::Deserialize;
 use service::http::peer::{FOUNDING_HEADER, SERVER};
@@ -16,7 +17,6 @@ use super::quorum::{self, Side};
 use super::report::{CheckResult, ReportCheck};
 use crate::config::Config;
 use crate::lifecycle::startup::load_tls;
-use crate::migration::import::{DatabaseSummary, ImportPreview};
 use crate::telemetry::logging::Logger;
 use crate::tls::{self, TlsConfigs};
 

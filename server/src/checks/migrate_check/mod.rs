@@ -14,6 +14,8 @@ mod report;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use datadir::{DataDirError, DirState, member_dir};
+use migration::import::{DatabaseSummary, ImportError, ImportPreview, QuotaUsage, check_snap_is_movable};
 use net::tls::expiry::ExpiryState;
 use rustls::pki_types::UnixTime;
 use tuning::probe::{limits, ring};
@@ -23,12 +25,8 @@ pub use self::report::{CheckResult, CheckStatus, ReportCheck};
 use super::dry_run::{DryRun, dry_run};
 use crate::config::Config;
 use crate::config::flags::{FURTHER_DOCUMENTS, LogField, UNKNOWN_KEY};
-use crate::datadir::{self, DataDirError, DirState, member_dir};
 use crate::lifecycle::error::RunError;
 use crate::lifecycle::settings::apply_limits;
-use crate::migration::import::{
-    DatabaseSummary, ImportError, ImportPreview, QuotaUsage, check_snap_is_movable,
-};
 use crate::telemetry::logging::Logger;
 
 /// The programs that read or delete etcd's own files, by the end of the data directory that they give etcd.
@@ -72,7 +70,7 @@ pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
         );
         report(CheckResult::failed("Manager", detail));
     }
-    if let Some(difference) = crate::migration::import::recorded_difference(&config.data_dir) {
+    if let Some(difference) = migration::rehearsal::recorded_difference(&config.data_dir) {
         let detail = format!(
             "the prepared store differs from etcd's database: {difference}; run `kontiki migrate prepare` with these \
              flags for advice"
@@ -92,7 +90,7 @@ fn check_directory(config: &Config) -> CheckResult {
     let dir = config.data_dir.display();
     let problem = match datadir::inspect(&config.data_dir, config.wal_dir.as_deref()).map(|found| found.state)
     {
-        Ok(DirState::Etcd) if crate::migration::import::is_owned_by_etcd(&config.data_dir) => {
+        Ok(DirState::Etcd) if migration::import::is_owned_by_etcd(&config.data_dir) => {
             return CheckResult::passed(SUBJECT, format!("{dir} holds an etcd member"));
         }
         Ok(DirState::Etcd) => format!(

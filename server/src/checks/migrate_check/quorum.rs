@@ -6,10 +6,10 @@
 
 use engine::membership::FoundingId;
 use engine::types::Member;
+use migration::import::DatabaseSummary;
 
 use super::report::CheckResult;
 use super::report::CheckStatus::{Failed, Passed, Unchecked, Warning};
-use crate::migration::import::DatabaseSummary;
 
 /// The group with which a member votes once this member has been switched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

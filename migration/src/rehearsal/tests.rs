@@ -1,0 +1,273 @@
+//! Tests of a preparation on files that are written by hand. `tests/process/import/prepare/` uses real members of etcd.
+
+use std::fs;
+use std::path::PathBuf;
+
+use datadir::ETCD_WAL;
+use engine::types::MemberId;
+use storage::wal::Identity;
+
+use super::directory::RECORD;
+use super::error::CatchUpError;
+use super::record::Record;
+use super::tail::WalTail;
+use super::*;
+use crate::etcd::wal::WalPosition;
+use crate::handover::Paths;
+use crate::import::tests::{
+    DatabaseRow, EtcdDir, FIRST_SEGMENT, LIMITS, Segment, database, message, request,
+};
+
+/// The index of the last entry before the first put, which makes revision 2.
+const FOUNDED: u64 = 3;
+
+/// Returns a log whose entries from `FOUNDED + 1` to `last` put `value` under the key `k`.
+fn log(last: u64, value: &str) -> Segment {
+    let put = request(4, &message(&[], &[(1, b"k"), (2, value.as_bytes())]));
+    let founded = (1..=FOUNDED).fold(Segment::new(), |log, index| log.entry(index, 2, 0, &[]));
+    (FOUNDED + 1..=last).fold(founded, |log, index| log.entry(index, 2, 0, &put)).state(2, last)
+}
+
+/// Returns the row of the version that the put at `revision` has made.
+fn version(revision: u64, value: &str) -> (String, Vec<u8>) {
+    let key = [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
+    let parts = [
+        message(&[], &[(1, b"k")]),
+        message(&[(2, 2), (3, revision), (4, revision - 1)], &[(5, value.as_bytes())]),
+    ];
+    (String::from_utf8(key).unwrap(), parts.concat())
+}
+
+/// Returns the database after entry `last` of [`log`]. `rows` add to or replace its rows.
+fn database_after(last: u64, value: &str, rows: &[DatabaseRow<'_>]) -> Vec<u8> {
+    let versions: Vec<_> = (2..=last - FOUNDED + 1).map(|revision| version(revision, value)).collect();
+    let versions = versions.iter().map(|(key, value)| ("key", key.as_str(), value.as_slice()));
+    database(last, 2, &versions.chain(rows.iter().copied()).collect::<Vec<_>>())
+}
+
+impl EtcdDir {
+    /// Returns a member that was prepared at entry 5.
+    fn prepared() -> EtcdDir {
+        let dir = EtcdDir::new(&database_after(5, "v", &[]), &log(5, "v"));
+        assert_eq!(dir.prepare().unwrap().1, ["there is no prepared store yet"]);
+        dir
+    }
+
+    fn replace(&self, database: &[u8], log: &Segment) {
+        self.write("snap/db", database);
+        self.write(&format!("wal/{FIRST_SEGMENT}"), &log.bytes);
+    }
+
+    fn prepared_path(&self) -> PathBuf {
+        self.member().join("prepared")
+    }
+
+    /// Makes a single run, and returns its report and the reasons for its builds.
+    fn prepare(&self) -> Result<(RehearsalReport, Vec<String>), PrepareError> {
+        let data_dir = self.0.path();
+        let rehearsal =
+            Rehearsal { data_dir, wal_dir: None, limits: LIMITS, follows: false, is_signalled: &|| false };
+        let mut reasons = Vec::new();
+        let end = rehearsal.run(&mut |event| {
+            if let RehearsalEvent::Building(reason) = event {
+                reasons.push(reason.to_string());
+            }
+        })?;
+        let RehearsalEnd::Prepared(report) = end else { panic!("{end:?}") };
+        Ok((report, reasons))
+    }
+
+    fn catch_up(&self) -> Result<CaughtUp, CatchUpError> {
+        let dir = PreparedDir::claim(&self.member()).unwrap().unwrap();
+        catch_up(&dir, &Paths::new(self.0.path(), None), LIMITS)
+    }
+}
+
+#[test]
+fn second_run_applies_the_entries_that_the_database_has_and_no_later_ones() {
+    let dir = EtcdDir::prepared();
+    dir.replace(&database_after(8, "v", &[]), &log(10, "v"));
+    let (report, builds) = dir.prepare().unwrap();
+    assert_eq!(builds, [""; 0]);
+    assert_eq!((report.index, report.revision, report.lag_entries), (8, 6, 2));
+    assert_eq!((report.applied_entries, report.compared_versions), (3, 3));
+}
+
+#[test]
+fn switch_keeps_older_entries_for_lagging_peers_and_all_later_ones() {
+    let dir = EtcdDir::prepared();
+    dir.replace(&database_after(8, "v", &[]), &log(10, "v"));
+    let store = dir.catch_up().unwrap();
+    let indexes: Vec<u64> = store.log.entries.iter().map(|entry| entry.index).collect();
+    assert_eq!((store.applied.index, store.log.boundary.index), (8, 1));
+    assert_eq!(indexes, Vec::from_iter(2..=10));
+    dir.import().unwrap();
+    assert!(!dir.prepared_path().exists());
+}
+
+/// Each database is what an etcd would have if it had applied entries 6 and 7 differently.
+#[test]
+fn every_kind_of_difference_is_reported_and_disqualifies_the_store() {
+    let [changed, extra] = [version(5, "w"), version(6, "v")];
+    let lease = message(&[(1, 1), (2, 60)], &[]);
+    let alarm = String::from_utf8(message(&[(1, 1), (2, 1)], &[])).unwrap();
+    let user = message(&[], &[(1, b"ann")]);
+    let compaction = version(3, "").0;
+    let with = |rows: &[DatabaseRow<'_>]| database_after(7, "v", rows);
+    let cases = [
+        (with(&[("key", &changed.0, &changed.1)]), r#"the key "k" at revision 5 differs"#),
+        (with(&[("key", &extra.0, &extra.1)]), "at revision 6 is only in etcd"),
+        (
+            database_after(6, "v", &[("meta", "consistent_index", &7_u64.to_be_bytes())]),
+            "revision 5 is not in etcd",
+        ),
+        (with(&[("lease", "\0\0\0\0\0\0\0\u{1}", &lease)]), "lease 1 is none in Kontiki and 60 in etcd"),
+        (with(&[("alarm", &alarm, b"")]), "the list of alarms"),
+        (with(&[("authUsers", "ann", &user)]), r#"the user or role "ann""#),
+        (
+            with(&[("meta", "scheduledCompactRev", compaction.as_bytes())]),
+            "the compaction revision is 0 in Kontiki",
+        ),
+        (with(&[("members", "1", br#"{"id":1,"peerURLs":["http://b:1"]}"#)]), "member 1 is"),
+        (with(&[("members_removed", "2", b"removed")]), "removed member 2"),
+    ];
+    for (is_switch, (database, text)) in
+        [false, true].into_iter().flat_map(|is| cases.iter().map(move |case| (is, case)))
+    {
+        let dir = EtcdDir::prepared();
+        dir.replace(database, &log(7, "v"));
+        let error = if is_switch {
+            dir.catch_up().err().unwrap().to_string()
+        } else {
+            dir.prepare().unwrap_err().to_string()
+        };
+        assert!(error.contains(text), "{text}: {error}");
+
+        dir.replace(&with(&[]), &log(7, "v"));
+        assert!(matches!(dir.prepare(), Err(PrepareError::Different(..))), "{text}");
+        dir.import().unwrap();
+        assert!(dir.prepared_path().join("index.db").exists(), "{text}");
+    }
+}
+
+/// The order of permissions with the same first key depends on the Go release that has built etcd.
+#[test]
+fn difference_after_an_ambiguous_entry_disqualifies_nothing() {
+    let grant = |end: u8| {
+        let permission = message(&[(1, 1)], &[(2, b"m"), (3, &[b'n', end])]);
+        request(1203, &message(&[], &[(1, b"app"), (2, &permission)]))
+    };
+    let with_role = log(5, "v").entry(6, 2, 0, &request(1200, &message(&[], &[(1, b"app")])));
+    let log = (7..=46).fold(with_role, |log, index| log.entry(index, 2, 0, &grant(index as u8)));
+    let dir = EtcdDir::prepared();
+    dir.replace(&database_after(5, "v", &[("meta", "consistent_index", &46_u64.to_be_bytes())]), &log);
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::Entry(..)))));
+    assert!(matches!(&dir.prepare().unwrap().1[..], [reason] if reason.contains("is unknown")));
+}
+
+#[test]
+fn difference_after_an_interrupted_round_disqualifies_nothing() {
+    let dir = EtcdDir::prepared();
+    let record = fs::read(dir.prepared_path().join(RECORD)).unwrap();
+    dir.replace(&database_after(7, "v", &[]), &log(7, "v"));
+    dir.prepare().unwrap();
+    fs::write(dir.prepared_path().join(RECORD), record).unwrap();
+    let (key, changed) = version(5, "w");
+    dir.replace(&database_after(7, "v", &[("key", &key, &changed)]), &log(7, "v"));
+    assert!(matches!(&dir.prepare().unwrap().1[..], [reason] if reason.contains("an interrupted run")));
+}
+
+#[test]
+fn log_that_repeats_the_indexes_and_the_terms_does_not_continue_the_store() {
+    let dir = EtcdDir::prepared();
+    dir.replace(&database_after(7, "w", &[]), &log(7, "w"));
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::Discontinued))));
+    assert_eq!(dir.prepare().unwrap().1, [Unfit::Discontinued.to_string()]);
+}
+
+#[test]
+fn database_that_is_older_than_the_store_is_imported_in_full() {
+    let dir = EtcdDir::prepared();
+    dir.replace(&database_after(4, "v", &[]), &log(5, "v"));
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::Discontinued))));
+    dir.import().unwrap();
+    assert!(!dir.prepared_path().exists());
+}
+
+#[test]
+fn record_with_a_flipped_bit_or_a_missing_end_is_never_used() {
+    let etcd = EtcdDir::prepared();
+    let dir = PreparedDir::claim(&etcd.member()).unwrap().unwrap();
+    let path = dir.path().join(RECORD);
+    let intact = fs::read(&path).unwrap();
+    for position in 0..intact.len() {
+        let mut flipped = intact.clone();
+        flipped[position] ^= 1 << (position % 8);
+        for contents in [&flipped[..], &intact[..position]] {
+            fs::write(&path, contents).unwrap();
+            assert!(Record::read(&dir, LIMITS).is_err(), "{}", contents.escape_ascii());
+        }
+    }
+}
+
+#[test]
+fn damaged_store_is_built_again() {
+    let value = "v".repeat(100_000);
+    let dir = EtcdDir::new(&database_after(40, &value, &[]), &log(40, &value));
+    dir.prepare().unwrap();
+    let segment = fs::read_dir(dir.prepared_path().join("history")).unwrap().next().unwrap().unwrap().path();
+    let mut contents = fs::read(&segment).unwrap();
+    contents[50_000] ^= 1;
+    fs::write(segment, contents).unwrap();
+    let builds = dir.prepare().unwrap().1;
+    assert!(matches!(&builds[..], [reason] if reason.contains("unusable")), "{builds:?}");
+}
+
+/// The database has only the last of 100 large versions, because of a compaction.
+#[test]
+fn compacted_versions_do_not_count_against_the_quota() {
+    let value = "v".repeat(100_000);
+    let ((key, last), compact) = (version(100, &value), request(7, &message(&[(1, 100)], &[])));
+    let rows = ["scheduledCompactRev", "finishedCompactRev"].map(|name| ("meta", name, key.as_bytes()));
+    let compacted = database(103, 2, &[rows[0], rows[1], ("key", &key, &last)]);
+    for is_prepared_again in [false, true] {
+        let dir = EtcdDir::new(&database_after(102, &value, &[]), &log(102, &value));
+        dir.prepare().unwrap();
+        dir.replace(&compacted, &log(102, &value).entry(103, 2, 0, &compact).state(2, 103));
+        if is_prepared_again {
+            let (report, builds) = dir.prepare().unwrap();
+            assert!(report.usage.store_bytes < 2 << 20 && builds.is_empty(), "{report:?} {builds:?}");
+        }
+        dir.import_within(Some(4 << 20)).unwrap();
+    }
+}
+
+#[test]
+fn removal_leaves_the_directory_as_it_was() {
+    let dir = EtcdDir::new(&database_after(5, "v", &[]), &log(5, "v"));
+    let before = dir.contents();
+    dir.prepare().unwrap();
+    assert!(remove_preparation(dir.0.path()).unwrap());
+    assert!(dir.contents() == before);
+    assert!(!remove_preparation(dir.0.path()).unwrap());
+    assert!(matches!(remove_preparation(&dir.0.path().join("other")), Err(PrepareError::NoDataDir(_))));
+}
+
+#[test]
+fn tail_reads_each_entry_once_wherever_a_write_pauses() {
+    let first = Segment::new().puts(1..=2, 2).state(2, 2);
+    let second = Segment::after(first.checksum).puts(3..=4, 2);
+    let dir = EtcdDir::new(&[], &Segment::new());
+    let identity = Identity { cluster: 9, member: MemberId(1) };
+    let mut tail =
+        WalTail::open(&dir.member().join(ETCD_WAL), identity, WalPosition::default()).unwrap().unwrap();
+    for (name, segment) in [(FIRST_SEGMENT, &first), ("0000000000000001-0000000000000003.wal", &second)] {
+        for len in Segment::new().bytes.len()..=segment.bytes.len() {
+            // etcd preallocates its segments.
+            dir.write(&format!("wal/{name}"), &[&segment.bytes[..len], &[0; 4096]].concat());
+            while tail.read().unwrap() > 0 {}
+        }
+    }
+    let indexes: Vec<u64> = tail.log.entries.iter().map(|entry| entry.id.index).collect();
+    assert_eq!((indexes, tail.log.hard_state.commit), (vec![1, 2, 3, 4], 2));
+}
