@@ -2,7 +2,8 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `source` | the state of a whole member, in Kontiki's terms |
+//! | `member` | the state of a whole member, in Kontiki's terms |
+//! | `database`, `segments`, `membership`, `v2_store` | its four parts: the bbolt file, the WAL's files, Raft's configuration and the v2 store |
 //! | `ambiguity` | the entries that etcd may have applied differently |
 //! | `entry` | the conversion of one entry |
 //! | `wal`, `messages` | the format of the WAL, and etcd's protobuf messages, which a rollback writes too |
@@ -10,8 +11,12 @@
 
 pub(crate) mod ambiguity;
 pub(crate) mod confirm;
+pub(crate) mod database;
 pub(crate) mod entry;
+pub(crate) mod member;
+mod membership;
 pub(crate) mod messages;
 mod pinned;
-pub(crate) mod source;
+pub(crate) mod segments;
+mod v2_store;
 pub(crate) mod wal;

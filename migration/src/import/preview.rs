@@ -16,8 +16,9 @@ use recovery::snapshot_file::restore::{RestorePlan, measure_store};
 use super::check_import_space;
 use crate::error::ImportError;
 use crate::etcd::confirm::confirm;
+use crate::etcd::database::{DatabaseFile, EtcdState};
 use crate::etcd::entry::ApplyLimits;
-use crate::etcd::source::{DatabaseFile, EtcdMember, EtcdState};
+use crate::etcd::member::EtcdMember;
 use crate::handover::Paths;
 
 /// An etcd member whose WAL, version and membership the import accepts.

@@ -22,8 +22,9 @@ use super::store::{self, PreparedStore};
 use super::tail::WalTail;
 use crate::error::ImportError;
 use crate::etcd::confirm::confirm;
+use crate::etcd::database::{DatabaseFile, EtcdState, StoredState};
 use crate::etcd::entry::ApplyLimits;
-use crate::etcd::source::{DatabaseFile, EtcdMember, EtcdState, StoredState};
+use crate::etcd::member::EtcdMember;
 use crate::handover::Paths;
 use crate::quota::QuotaUsage;
 

@@ -25,8 +25,9 @@ use super::error::{CatchUpError, Unfit};
 use super::record::Record;
 use crate::error::ImportError;
 use crate::etcd::ambiguity;
+use crate::etcd::database::{DatabaseFile, StoredState};
 use crate::etcd::entry::{ApplyLimits, Effect};
-use crate::etcd::source::{DatabaseFile, EtcdMember, StoredState};
+use crate::etcd::member::EtcdMember;
 use crate::etcd::wal::{EtcdEntry, EtcdLog};
 
 /// A function that is called before each read or write, with its size in bytes. It may pause, and its error fails the

@@ -10,8 +10,10 @@ use storage::wal::{Entry, EntryId};
 use super::directory::PreparedDir;
 use super::error::{CatchUpError, Unfit};
 use super::store::PreparedStore;
+use crate::etcd::database::{DatabaseFile, EtcdState};
 use crate::etcd::entry::{ApplyLimits, convert};
-use crate::etcd::source::{DatabaseFile, EtcdState, ImportedLog, open_segments, read_log};
+use crate::etcd::member::ImportedLog;
+use crate::etcd::segments::{open_segments, read_log};
 use crate::etcd::wal::EtcdLog;
 use crate::handover::Paths;
 
