@@ -56,19 +56,6 @@ pub enum DataDirError {
         "directory {0} contains etcd data that has not been imported; start Kontiki on it, or use etcdutl"
     )]
     NotImported(PathBuf),
-    /// The given data directory has a member's files at its top level.
-    #[error(
-        "data directory {0} has the layout of a development version, with its files outside member/; start \
-         that version on it, run `etcdctl snapshot save FILE`, then run \
-         `kontiki utl snapshot restore FILE --data-dir NEW`"
-    )]
-    OldLayout(PathBuf),
-    /// The given WAL directory has segments with the extension `log`.
-    #[error(
-        "WAL directory {0} is from a development version, whose segments have another extension. Its data is not \
-         affected; run `for f in '{0}'/????????????????.log; do mv -n \"$f\" \"${{f%.log}}.walseg\"; done`, and try again"
-    )]
-    OldSegmentNames(PathBuf),
     /// The given data directory is itself a member directory, of Kontiki or of etcd.
     #[error(
         "data directory {0} holds the contents of a member directory; the data directory must be the parent \

@@ -147,9 +147,6 @@ fn le_u32(bytes: &[u8], at: usize) -> Option<u32> {
 mod tests {
     use super::*;
 
-    const FORMAT_1: [u8; 32] =
-        *b"KONTIKI\0\x01\0\0\0\0\0\0\0\x27\x33\x0f\x9c\x0b\x89\x8a\xbe\x97\x38\xd8\x31\x9f\x21\x2d\xbe";
-
     fn identity() -> Identity {
         let member = |id, name: &str| Member {
             id,
@@ -170,21 +167,13 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_rejected_and_a_corrupt_format_number_is_not_taken_for_it() {
-        let file = [&FORMAT_1[..], &crc32fast::hash(&FORMAT_1).to_le_bytes()].concat();
-        assert_eq!(Identity::decode(&file), Err(IdentityError::Format(1)));
-        let mut corrupt = identity().encode();
-        corrupt[FORMAT_AT] = 1;
-        assert_eq!(Identity::decode(&corrupt), Err(IdentityError::Checksum));
-    }
-
-    #[test]
     fn format_2_encoding_is_stable() {
         let bytes = identity().encode();
         let member =
             b"\x01\0\0\0\0\0\0\0\x22\0\0\0\x01\0\0\0\x01\0\0\0a\x01\0\0\0\x0d\0\0\0http://a:2380\0\0\0\0";
         assert_eq!(bytes[FORMAT_AT], 2);
-        assert_eq!(bytes[CLUSTER_AT..INITIAL_MEMBERS_AT], FORMAT_1[CLUSTER_AT..]);
+        let ids = b"\x27\x33\x0f\x9c\x0b\x89\x8a\xbe\x97\x38\xd8\x31\x9f\x21\x2d\xbe";
+        assert_eq!(bytes[CLUSTER_AT..INITIAL_MEMBERS_AT], *ids);
         assert_eq!(
             bytes[INITIAL_MEMBERS_AT..][..member.len()].escape_ascii().to_string(),
             member.escape_ascii().to_string()
@@ -206,11 +195,14 @@ mod tests {
     }
 
     #[test]
-    fn newer_format_is_reported_with_its_version() {
-        let mut newer = identity().encode();
-        newer[FORMAT_AT] = 3;
-        newer.extend([0; 100]);
-        newer.put_u32_le(crc32fast::hash(&newer));
-        assert_eq!(Identity::decode(&newer), Err(IdentityError::Format(3)));
+    fn unknown_format_is_reported_with_its_version() {
+        for format in [1, 3] {
+            let mut other = identity().encode();
+            other[FORMAT_AT] = format;
+            assert_eq!(Identity::decode(&other), Err(IdentityError::Checksum));
+            other.extend([0; 100]);
+            other.put_u32_le(crc32fast::hash(&other));
+            assert_eq!(Identity::decode(&other), Err(IdentityError::Format(format.into())));
+        }
     }
 }

@@ -91,11 +91,8 @@ pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<La
     let member = member_dir(data_dir);
     if !member.join(IDENTITY).exists() {
         let has_state = data_dir.join(IDENTITY).exists() && data_dir.join(INDEX).exists();
-        let guard = data_dir.join(GUARD);
-        if (has_state && guard.is_file()) || guard.join(ETCD_DATABASE).exists() {
+        if has_state || data_dir.join(GUARD).join(ETCD_DATABASE).exists() {
             return Err(DataDirError::IsMemberDir(data_dir.to_owned()));
-        } else if has_state {
-            return Err(DataDirError::OldLayout(data_dir.to_owned()));
         }
     }
     if member.symlink_metadata().is_ok() && !member.is_dir() {
@@ -106,13 +103,6 @@ pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<La
         && wal.starts_with(guard)
     {
         return Err(DataDirError::WalInGuard(snap));
-    }
-    // Without this check, the segments would count as lost.
-    let wal = wal_path(&member, wal_dir);
-    let is_old_segment =
-        |name: &String| name.strip_suffix(".log").is_some_and(|stem| is_wal_file(&format!("{stem}.walseg")));
-    if list(&wal)?.iter().any(is_old_segment) {
-        return Err(DataDirError::OldSegmentNames(wal));
     }
     find_layout(&member, wal_dir)
 }

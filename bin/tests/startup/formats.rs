@@ -111,31 +111,6 @@ fn data_directory_is_served_and_survives_a_restart() {
 }
 
 #[test]
-fn segments_with_the_former_extension_are_refused_with_a_command_that_renames_them() {
-    let fixture = Path::new(FIXTURES).join(OLDEST_RELEASE);
-    let dir = unpack(&fixture);
-    let shell = |script: &str| {
-        let output = Command::new("sh").args(["-ec", script]).current_dir(&dir).output().unwrap();
-        assert!(output.status.success(), "{script}: {output:?}");
-        output.stdout
-    };
-    shell(r#"for f in data/member/log/*.walseg; do mv "$f" "${f%.walseg}.log"; done"#);
-    let list = || shell("find data -printf '%p %s %T@\n' | sort");
-    let before = list();
-    let refusals =
-        [&["--data-dir=data"][..], &["utl", "snapshot", "export", "data", "x"], &["utl", "verify", "data"]];
-    let [.., message] = refusals.map(|args| {
-        let output = Command::new(kontiki()).args(args).current_dir(&dir).output().unwrap();
-        let message = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && message.contains("another extension"), "{args:?}: {message}");
-        message
-    });
-    assert_eq!(list(), before);
-    shell(message.split('`').nth(1).unwrap());
-    check_recorded_reads(&fixture, &start(&dir.path().join("data")), false);
-}
-
-#[test]
 fn plain_and_encrypted_backups_are_restored() {
     for fixture in fixtures() {
         for target in ["backup", "encrypted-backup"] {

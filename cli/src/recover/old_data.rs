@@ -70,8 +70,6 @@ fn may_be_intact(error: &DataDirError) -> bool {
         DataDirError::NotImported(_)
         | DataDirError::IsMemberDir(_)
         | DataDirError::NotADirectory(_)
-        | DataDirError::OldLayout(_)
-        | DataDirError::OldSegmentNames(_)
         | DataDirError::WalInGuard(_) => true,
         _ => false,
     }

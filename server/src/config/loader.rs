@@ -282,7 +282,7 @@ fn build(
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),
         io_backend: match values.text("kontiki-io-backend") {
             "io_uring" => Some(IoBackendKind::IoUring),
-            "epoll" | "portable" => Some(IoBackendKind::Epoll),
+            "epoll" => Some(IoBackendKind::Epoll),
             _ => None,
         },
         threads: Some(values.uint("kontiki-threads") as usize).filter(|count| *count > 0),

@@ -567,7 +567,6 @@ fn flag_values_are_converted_to_settings() {
     check("--kontiki-catch-up-wal-bytes=9", |c| c.catch_up_wal_bytes == 9);
     check("--kontiki-client-memory-bytes=9", |c| c.client_memory_bytes == 9);
     check("--kontiki-io-backend=epoll", |c| c.io_backend == Some(IoBackendKind::Epoll));
-    check("--kontiki-io-backend=portable", |c| c.io_backend == Some(IoBackendKind::Epoll));
     check("--kontiki-io-backend=io_uring", |c| c.io_backend == Some(IoBackendKind::IoUring));
     check("--experimental-snapshot-catchup-entries=9", |c| c.snapshot_catchup_entries == 9);
     check("--heartbeat-interval=10 --election-timeout=105", |c| c.election_ticks() == 10);
@@ -661,34 +660,30 @@ fn flag_and_variable_conflict_is_reported_before_the_arguments_are_logged() {
     }
 }
 
+/// `check-config` prints these errors and warnings, so it reveals every setting that a release does not have.
 #[test]
-fn former_flag_names_are_hidden_aliases_in_every_source() {
-    let settings = |line: &str, yaml: &str, env: &[(&str, &str)]| {
-        let Loaded::Serve(config) = loaded(line, yaml, env, &HostInfo::default()) else {
-            panic!("{line} {yaml} {env:?} was rejected");
+fn unknown_name_or_value_is_named_in_every_source() {
+    let complaints =
+        |line: &str, yaml: &str, env: &[(&str, &str)]| match loaded(line, yaml, env, &HostInfo::default()) {
+            Loaded::Serve(config) => {
+                let warnings = config.deferred_logs.iter().filter(|entry| entry.level == Level::Warn);
+                format!("{:?}", warnings.collect::<Vec<_>>())
+            }
+            Loaded::Failed(failure, _) => failure.cause(),
+            Loaded::EarlyExit(exit) => exit.stderr,
+            Loaded::Help => panic!("{line} prints the help"),
         };
-        let logged = messages(&config.deferred_logs).join("\n");
-        assert!(!logged.contains("unrecognized") && !logged.contains("unknown"), "{logged}");
-        (config.io_backend, config.threads, config.wal_sync)
-    };
-    for (alias, name, value) in [
-        ("kontiki-driver", "kontiki-io-backend", "epoll"),
-        ("kontiki-executors", "kontiki-threads", "3"),
-        ("kontiki-log-mode", "kontiki-wal-sync", "dsync"),
+    for (name, value) in [
+        ("kontiki-driver", "epoll"),
+        ("kontiki-executors", "3"),
+        ("kontiki-log-mode", "dsync"),
+        ("kontiki-io-backend", "portable"),
     ] {
-        let expected = settings(&format!("--{name}={value}"), "", &[]);
-        assert_ne!(expected, (None, None, None));
-        let variable = flags::env_var_name(alias);
-        assert_eq!(settings(&format!("--{alias} {value}"), "", &[]), expected);
-        assert_eq!(settings("", "", &[(&variable, value)]), expected);
-        assert_eq!(settings("--config-file=c.yml", &format!("{alias}: {value}"), &[]), expected);
-        let both = loaded(&format!("--{name}={value}"), "", &[(&variable, value)], &HostInfo::default());
-        assert!(matches!(both, Loaded::Failed(..)), "a flag and the variable of its alias conflict");
-        assert!(!flags::help_text().contains(alias));
+        let variable = flags::env_var_name(name);
+        assert!(complaints(&format!("--{name}={value}"), "", &[]).contains(name), "{name}");
+        assert!(complaints("", "", &[(&variable, value)]).contains(&variable), "{name}");
+        assert!(complaints("--config-file=c.yml", &format!("{name}: {value}"), &[]).contains(name), "{name}");
     }
-    let variables = [("ETCD_KONTIKI_THREADS", "2"), ("ETCD_KONTIKI_EXECUTORS", "3")];
-    assert_eq!(settings("", "", &variables).1, Some(2));
-    assert_eq!(settings("--config-file=c.yml", "kontiki-threads: 2\nkontiki-executors: 3", &[]).1, Some(2));
 }
 
 #[test]

@@ -83,8 +83,6 @@ impl IoBackend {
             "selected I/O settings for this host",
             &[
                 ("io-backend", &profile.io_backend.value.to_string()),
-                // Existing scripts read the backend under this older name.
-                ("driver", &profile.io_backend.value.to_string()),
                 ("threads", &(profile.threads.value as u64)),
                 ("profile", &profile.wal_sizes.reason),
                 ("file-system", &host.file_system.name),

@@ -161,7 +161,7 @@ check "that has not restarted the member" prints "$first_container" container_of
 
 allow_io_uring cp1
 require "the cluster grows onto old volumes during a rolling restart" resize 3 --set ioUringSeccompProfile=kontiki.json
-check "a member uses io_uring without root" pod_logged kontiki-0 '"driver":"io_uring"'
+check "a member uses io_uring without root" pod_logged kontiki-0 '"io-backend":"io_uring"'
 for i in 0 1 2; do
   check "claim $i has the new size" prints 9Gi field "pvc/data-kontiki-$i" .spec.resources.requests.storage
 done

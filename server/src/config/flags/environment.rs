@@ -29,12 +29,7 @@ pub(super) fn apply(env: &[(String, String)], values: &mut FlagValues) -> Result
     // Go visits the flags in alphabetical order and returns the last error.
     let mut flags: Vec<_> = table::all_flags().filter(|flag| flag.name != "version").collect();
     flags.sort_by_key(|flag| flag.name);
-    // The aliases come first, so that the variable with the current name wins.
-    let aliases = table::ALIASES.iter().filter_map(|&(alias, _)| Some((alias, table::find(alias)?)));
-    let variables: Vec<_> = aliases
-        .chain(flags.into_iter().map(|flag| (flag.name, flag)))
-        .map(|(name, flag)| (table::env_var_name(name), flag))
-        .collect();
+    let variables: Vec<_> = flags.into_iter().map(|flag| (table::env_var_name(flag.name), flag)).collect();
     let on_command_line: Vec<String> =
         variables.iter().filter(|(_, flag)| values.is_set(flag.name)).map(|(name, _)| name.clone()).collect();
     let mut used = Vec::new();

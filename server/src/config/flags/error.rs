@@ -69,6 +69,8 @@ pub(super) enum FileError {
     InvalidUrls { key: String, error: ValueError },
     #[error("unexpected clusterState {0:?}")]
     UnknownClusterState(String),
+    #[error("invalid value {value:?} for key {key}: {error}")]
+    InvalidChoice { key: String, value: String, error: ValueError },
     #[error(transparent)]
     InvalidValue(ValueError),
 }

@@ -142,7 +142,7 @@ fn known_keys() -> impl Iterator<Item = (&'static str, &'static str)> {
     let top_level = table::all_flags().filter(|flag| is_top_level(flag)).map(|flag| (flag.name, flag.name));
     // etcd also accepts this older spelling.
     let older = ("experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries");
-    top_level.chain([older]).chain(table::ALIASES).chain(NESTED.iter().copied())
+    top_level.chain([older]).chain(NESTED.iter().copied())
 }
 
 /// Returns true if `flag` can be set by a top-level key. The names of other flags are ignored like any
@@ -179,6 +179,7 @@ fn set(values: &mut FlagValues, flag: &'static Flag, key: &str, value: &Value) -
         ValueKind::OneOf(_) if flag.name == "initial-cluster-state" => {
             FileError::UnknownClusterState(text.clone())
         }
+        ValueKind::OneOf(_) => FileError::InvalidChoice { key: key.to_owned(), value: text.clone(), error },
         _ => FileError::InvalidValue(error),
     })
 }

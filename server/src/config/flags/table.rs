@@ -58,17 +58,8 @@ pub fn env_var_name(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// The former names of Kontiki's own flags, each with the current name. A former name is accepted wherever
-/// the current one is, but it is not documented.
-pub(super) const ALIASES: [(&str, &str); 3] = [
-    ("kontiki-driver", "kontiki-io-backend"),
-    ("kontiki-executors", "kontiki-threads"),
-    ("kontiki-log-mode", "kontiki-wal-sync"),
-];
-
-/// Returns the definition of the flag whose name or alias is `name`.
+/// Returns the definition of the flag `name`.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
-    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, current)| current);
     all_flags().find(|flag| flag.name == name)
 }
 
@@ -411,10 +402,10 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-etcd-version", OneOf(&["3.6", "3.7"]), "3.7", Supported,
             "Version of etcd that the member reports and behaves as: 3.7 or 3.6. It does not affect the \
              stored data, so it can be changed at any restart."),
-        define("kontiki-io-backend", OneOf(&["auto", "io_uring", "epoll", "portable"]), "auto", Supported,
+        define("kontiki-io-backend", OneOf(&["auto", "io_uring", "epoll"]), "auto", Supported,
             "I/O backend for sockets and the WAL: io_uring, epoll or auto. The epoll backend is slower, \
-             but works where io_uring is not available; portable is another name for it. The value auto \
-             selects io_uring if the host supports it."),
+             but works where io_uring is not available. The value auto selects io_uring if the host \
+             supports it."),
         define("kontiki-threads", Uint, "0", Supported,
             "Number of threads that serve clients, including the thread that runs Raft and writes the WAL. \
              0 chooses a number that suits the host."),
