@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 use clap::Args;
 use datadir::DirState;
 use server::checks::{DryRun, dry_run};
-use server::config::{ClusterState, Config, Loaded};
+use server::config::{Config, Loaded};
 use server::lifecycle::load_config;
 use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 
@@ -55,20 +55,22 @@ pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {
     log.flush();
     let found = checked.map_err(|failure| CheckConfigError::Invalid(failure.cause()))?;
     let is_printed = print_report(summary(&config, &found));
-    for problem in &found.certificate_problems {
-        note(format_args!("error: {}", printable(problem.to_string().as_bytes())));
+    let mut problems = config.open_port_warnings.clone();
+    problems.extend(found.certificate_problems.iter().map(ToString::to_string));
+    for problem in &problems {
+        note(format_args!("error: {}", printable(problem.as_bytes())));
     }
-    Ok(success_if(is_printed && found.certificate_problems.is_empty()))
+    Ok(success_if(is_printed && problems.is_empty()))
 }
 
 fn summary(config: &Config, found: &DryRun) -> String {
-    let start = match (&found.state, config.initial_cluster_state) {
-        (DirState::Initialized(identity), _) => {
+    let start = match &found.state {
+        DirState::Initialized(identity) => {
             format!("Restarts member {:x} of cluster {:x}", identity.member_id, identity.cluster_id)
         }
-        (DirState::Etcd, _) => "Imports the data of an etcd member".to_owned(),
-        (_, ClusterState::New) => "Creates a member of a new cluster".to_owned(),
-        (_, ClusterState::Existing) => "Joins an existing cluster".to_owned(),
+        DirState::Etcd => "Imports the data of an etcd member".to_owned(),
+        _ if found.may_found => "Creates a member of a new cluster".to_owned(),
+        _ => "Joins an existing cluster".to_owned(),
     };
     let urls = |urls| redact_urls(&net::gocompat::url::join(urls)).into_owned();
     let rows = [
@@ -83,7 +85,9 @@ fn summary(config: &Config, found: &DryRun) -> String {
     let warning = config.force_new_cluster.then(|| ("Warning", FORCE_WARNING.to_owned()));
     let line = |(label, value): (&str, String)| format!("  {label:<16}{}\n", printable(value.as_bytes()));
     let rows: String = rows.into_iter().chain(warning).chain(expiry).map(line).collect();
-    let verdict = if found.certificate_problems.is_empty() {
+    let verdict = if !config.open_port_warnings.is_empty() {
+        "A server would start, but would not check certificates as its settings demand."
+    } else if found.certificate_problems.is_empty() {
         "The configuration is valid."
     } else {
         "A server would start, but its TLS connections would fail."

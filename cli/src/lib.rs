@@ -229,7 +229,8 @@ enum Command {
     /// member and creates no file. Run it as the server's user.
     ///
     /// The exit status is 1 if a server would not start, or if it would start with a certificate
-    /// that is not valid now or that its peers would reject.
+    /// that is not valid now or that its peers would reject. It is also 1 if a flag that demands or
+    /// restricts certificates has no effect, or would trust every CA of the host.
     #[command(verbatim_doc_comment, after_help = check_config::EXAMPLES)]
     CheckConfig(check_config::CheckConfigArgs),
 

@@ -68,6 +68,15 @@ pub enum DataDirError {
          data; set --data-dir to {1}, or move {1} elsewhere to start an empty cluster"
     )]
     MemberBelow(PathBuf, PathBuf),
+    /// The given data directory has no member, but its path begins with the second one, which has.
+    #[error(
+        "data directory {} holds no member, but {member} does, so a new cluster would hide that data; a comment, a \
+         carriage return or a missing newline has probably lengthened ETCD_DATA_DIR. Set it or --data-dir to exactly \
+         {member}, or choose a different name to start an empty cluster",
+        storage::shell::path(.0),
+        member = storage::shell::path(.1)
+    )]
+    LengthenedPath(PathBuf, PathBuf),
     /// `member` is a file or a broken symbolic link.
     #[error(
         "{0} is not a directory; if it is a symbolic link, mount or create its target, and otherwise move \

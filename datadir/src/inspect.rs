@@ -1,7 +1,7 @@
 //! Decides what a data directory holds, without modifying it.
 
 use std::fs;
-use std::path::{self, Path, PathBuf};
+use std::path::{self, Path};
 
 use super::{
     DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, IDENTITY, IDENTITY_NEW, INDEX, Identity,
@@ -62,28 +62,49 @@ pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Inspection, Da
     Ok(Inspection { state, unknown_files })
 }
 
-/// Checks that no subdirectory of `data_dir` is itself the data directory of an etcd or Kontiki member. A new
-/// cluster must not be founded otherwise, because `--data-dir` is probably one level too high. Debian's etcd,
-/// for example, keeps its data in `/var/lib/etcd/default`.
+/// Checks that `data_dir` is not a mistaken form of the data directory of an etcd or Kontiki member. A new cluster
+/// must not be founded otherwise. Two mistakes are recognized:
 ///
-/// A directory `member` that was renamed does not count, because that is how operators discard a member.
+/// - `data_dir` is one level too high. Debian's etcd, for example, keeps its data in `/var/lib/etcd/default`. A
+///   directory `member` that was renamed does not count, because that is how operators discard a member.
+/// - `data_dir` is the member's path followed by other text of an environment file, such as a comment.
 ///
 /// # Errors
 ///
-/// Returns [`DataDirError::MemberBelow`] if there is such a subdirectory, and [`DataDirError::Io`] if
-/// `data_dir` cannot be read.
-pub fn check_no_member_below(data_dir: &Path) -> Result<(), DataDirError> {
-    let has_member = |dir: &PathBuf| {
-        let member = member_dir(dir);
-        member.join(IDENTITY).exists()
-            || is_changing_servers(&member)
-            || member.join(GUARD).join(ETCD_DATABASE).exists()
-            || etcd_segments(&member.join(ETCD_WAL)).is_ok_and(|segments| !segments.is_empty())
-    };
-    match list(data_dir)?.iter().map(|name| data_dir.join(name)).find(has_member) {
-        Some(below) => Err(DataDirError::MemberBelow(data_dir.to_owned(), below)),
+/// Returns [`DataDirError::MemberBelow`] or [`DataDirError::LengthenedPath`] if there is such a member, and
+/// [`DataDirError::Io`] if `data_dir` cannot be read.
+pub fn check_no_member_nearby(data_dir: &Path) -> Result<(), DataDirError> {
+    if let Some(below) = list(data_dir)?.iter().map(|name| data_dir.join(name)).find(|dir| has_member(dir)) {
+        return Err(DataDirError::MemberBelow(data_dir.to_owned(), below));
+    }
+    // A tail may contain slashes, so it can begin in any component.
+    let path = data_dir.to_string_lossy();
+    let mut splits = (1..path.len()).rev().filter_map(|at| path.split_at_checked(at));
+    match splits.find(|(head, tail)| is_foreign_tail(tail) && has_member(Path::new(head))) {
+        Some((head, _)) => Err(DataDirError::LengthenedPath(data_dir.to_owned(), head.into())),
         None => Ok(()),
     }
+}
+
+/// Returns whether `data_dir` holds the data of an etcd or Kontiki member.
+pub fn has_member(data_dir: &Path) -> bool {
+    let member = member_dir(data_dir);
+    member.join(IDENTITY).exists()
+        || is_changing_servers(&member)
+        || member.join(GUARD).join(ETCD_DATABASE).exists()
+        || etcd_segments(&member.join(ETCD_WAL)).is_ok_and(|segments| !segments.is_empty())
+}
+
+/// Returns whether `tail` begins as the text does that an environment file can add to a value by mistake: a comment, a
+/// carriage return, or an assignment that was appended to a last line without a newline. systemd drops the spaces
+/// between a closing quote and a `#`.
+fn is_foreign_tail(tail: &str) -> bool {
+    let is_variable = |name: &str| {
+        name.starts_with(|first: char| !first.is_ascii_digit())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
+    tail.starts_with(|first: char| first.is_whitespace() || first.is_control() || first == '#')
+        || tail.split_once('=').is_some_and(|(name, _)| is_variable(name))
 }
 
 /// Rejects a directory that holds data in any other arrangement than Kontiki's or etcd's.

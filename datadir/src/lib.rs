@@ -9,7 +9,7 @@
 //! **Data that Kontiki cannot use never turns into a new cluster**, because a kubelet that sees an empty
 //! cluster deletes every pod (kubernetes#38918). Startup fails if it finds only part of etcd's files, files in
 //! `member` but no identity, or a WAL whose `member` is gone. The error says what was found and what to do.
-//! No cluster is founded either if a subdirectory holds a member (see [`check_no_member_below`]).
+//! No cluster is founded either if the path is a mistaken form of a member's (see [`check_no_member_nearby`]).
 //!
 //! The first start has four steps. After a crash between any two, the next start can tell what happened.
 //!
@@ -44,7 +44,7 @@ use storage::disk::record::Recorder;
 
 pub use error::DataDirError;
 pub use identity::{Identity, IdentityError};
-pub use inspect::{DirState, Inspection, check_no_member_below, inspect};
+pub use inspect::{DirState, Inspection, check_no_member_nearby, has_member, inspect};
 pub use random::random;
 
 const MEMBER: &str = "member";

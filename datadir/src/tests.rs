@@ -71,15 +71,42 @@ fn member_in_a_subdirectory_is_found() {
         ("etcd.log", false),
     ] {
         let (_parent, path) = dir();
-        check_no_member_below(&path).unwrap();
+        check_no_member_nearby(&path).unwrap();
         fs::create_dir_all(path.join(file).parent().unwrap()).unwrap();
         fs::write(path.join(file), "x").unwrap();
-        let found = match check_no_member_below(&path) {
+        let found = match check_no_member_nearby(&path) {
             Ok(()) => None,
             Err(DataDirError::MemberBelow(_, below)) => Some(below),
             Err(error) => panic!("{file}: {error}"),
         };
         assert_eq!(found, is_member.then(|| path.join(file.split('/').next().unwrap())), "{file}");
+    }
+}
+
+#[test]
+fn member_whose_path_was_lengthened_is_found() {
+    let (_parent, path) = dir();
+    let check = |tail: &str| check_no_member_nearby(Path::new(&format!("{}{tail}", path.display())));
+    let tails = [
+        "  # on /dev/sdb",
+        "# SSD",
+        "\r",
+        "\t",
+        "\u{a0}",
+        "\x1a",
+        "/\r",
+        "ETCD_NAME=a",
+        "ETCD_WAL_DIR=/a/b",
+        "no_proxy=",
+    ];
+    tails.into_iter().for_each(|tail| check(tail).unwrap());
+    initialize(&path);
+    for tail in tails {
+        let Err(DataDirError::LengthenedPath(_, member)) = check(tail) else { panic!("{tail:?}") };
+        assert_eq!(member, path);
+    }
+    for tail in ["-events", "2", ".new", "_events", "events", "-a b", "-a=b", "=a", "/events", "é"] {
+        check(tail).unwrap();
     }
 }
 

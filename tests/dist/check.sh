@@ -125,7 +125,11 @@ install_and_purge() { # PACKAGE
   server=(chroot --userspec kontiki:kontiki host /usr/bin/kontiki --data-dir /var/lib/kontiki/data)
   put_restart_get "the installed $arch package"
   refuse_beside_etcd
+  install -D /dev/null host/etc/kontiki/no-new-cluster
+  install /dev/null host/etc/kontiki/ca.crt
   chroot host dpkg --purge kontiki >/dev/null
+  [ ! -e host/etc/kontiki/no-new-cluster ] || fail "the purge left the file that forbids a new cluster"
+  [ -e host/etc/kontiki/ca.crt ] || fail "the purge deleted a certificate"
   [ ! -e host/usr/bin/kontiki ] && [ ! -e host/etc/default/kontiki ] || fail "the purge left the package's files"
   [ -d host/var/lib/kontiki/data/member ] || fail "the purge deleted the data"
   echo "ok: purging the $arch package keeps the data"

@@ -137,7 +137,8 @@ write_keys 21 25
 end_process m1 KILL
 wipe m2
 wipe m3
-# These members lack the setting by which the checklist prevents this disaster.
+# These members lack the file and the setting that prevent this disaster.
+rm "$scratch"/m[23]/no-new-cluster
 sed -i /^ETCD_INITIAL_CLUSTER_STATE/d "$scratch"/m[23]/kontiki
 for host in m2 m3; do start_member "$host"; done
 eventually kontiki put /stray value --endpoints=10.0.0.2:2379

@@ -37,7 +37,7 @@ systemctl() {
     set -a && . "$scratch/$host/$service"
     # shellcheck disable=SC2086 # systemd splits the flags too.
     case $service in
-      kontiki) ETCD_DATA_DIR=$scratch/$host/data exec "$KONTIKI_BIN" ;;
+      kontiki) ETCD_DATA_DIR=$scratch/$host/data KONTIKI_NO_NEW_CLUSTER_FILE=$scratch/$host/no-new-cluster exec "$KONTIKI_BIN" ;;
       kontiki-backup) exec "$KONTIKI_BIN" backup run $KONTIKI_BACKUP_FLAGS ;;
     esac
   ) &>>"$scratch/$host/log" &
@@ -66,5 +66,6 @@ create_cluster() {
     start_member "$member"
   done
   await_shown_output admin production 'kontiki status'
-  for member in "${members[@]}"; do follow "$member" production ETCD_INITIAL_CLUSTER_STATE; done
+  # The unit creates this file once the member is ready.
+  for member in "${members[@]}"; do touch "$scratch/$member/no-new-cluster"; done
 }

@@ -42,7 +42,7 @@ done
 for member in "${members[@]}"; do start_member "$member"; done
 for member in "${members[@]}"; do
   ! wait "$(cat "$scratch/$member/pid")" || fail "$member has not failed"
-  grep -F 'cannot fetch cluster info' "$scratch/$member/log"
+  grep -F 'no cluster is founded' "$scratch/$member/log"
 done
 
 finish production

@@ -99,6 +99,7 @@ impl ConfigSite {
         let mut site = Site::new("check-config")?;
         let dir = site.scratch().path().to_owned();
         let authority = CertificateAuthority::new("ours");
+        std::fs::write(dir.join("ca.crt"), authority.pem())?;
         authority.issue("a", &["localhost"]).write(&dir, "a")?;
         authority.issue("b", &["localhost"]).write(&dir, "b")?;
         std::fs::create_dir_all(dir.join("foreign/member"))?;
@@ -136,7 +137,7 @@ fn check_config_binds_no_port_and_creates_no_file() -> Result<()> {
 fn check_config_warns_about_names_that_peers_or_clients_may_reject() -> Result<()> {
     let config @ ConfigSite { https, .. } = &ConfigSite::new()?;
     let files = "--cert-file=DIR/a.crt --key-file=DIR/a.key --peer-cert-file=DIR/a.crt \
-                 --peer-key-file=DIR/a.key --listen-peer-urls=https://127.0.0.1:1";
+                 --peer-key-file=DIR/a.key --peer-trusted-ca-file=DIR/ca.crt --listen-peer-urls=https://127.0.0.1:1";
     for (host, allowed) in [("localhost", "a"), ("127.0.0.1", "a"), ("localhost", "b")] {
         let flags =
             format!("{files} --advertise-client-urls=https://{host}:1 --peer-cert-allowed-cn={allowed}");

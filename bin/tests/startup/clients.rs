@@ -66,6 +66,21 @@ fn request_limit_above_the_supported_one_causes_only_a_warning() {
 }
 
 #[test]
+fn check_config_fails_if_a_demand_for_certificates_has_no_effect() {
+    let dir = tempfile::tempdir().unwrap();
+    let check = Command::new(kontiki())
+        .args(["check-config", "--client-cert-auth"])
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    assert_eq!(check.status.code(), Some(1), "{check:?}");
+    assert!(
+        String::from_utf8_lossy(&check.stderr).contains("error: --client-cert-auth has no effect"),
+        "{check:?}"
+    );
+}
+
+#[test]
 fn v2_discovery_flag_stops_only_a_new_member() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", dir.path().display());

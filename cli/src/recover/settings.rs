@@ -3,13 +3,14 @@
 //! The operator says where the settings are, and the server's own parser reads them. The variables of this process are
 //! ignored, and so is the server's default data directory, because both depend on how the command was started.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{fs, io};
 
 use clap::Args;
 use recovery::source::Member;
 use server::bootstrap::default_address;
+use server::config::flags::read_settings_file;
 use server::config::{Config, HostInfo};
 
 use crate::utl::restore::{RestoreError, load_config};
@@ -89,7 +90,8 @@ fn require_absolute(
 
 /// Returns the variables of a service that has the environment file `path`.
 fn read_variables(path: &Path) -> Result<Variables, SettingsError> {
-    let text = fs::read_to_string(path).map_err(|error| SettingsError::Read(path.to_owned(), error))?;
+    let text = read_settings_file(path).and_then(|bytes| io::read_to_string(&bytes[..]));
+    let text = text.map_err(|error| SettingsError::Read(path.to_owned(), error))?;
     let mut variables = unit_variables(&show_unit().unwrap_or_default(), path);
     for (name, value) in parse_env_file(&text) {
         if name.contains("ETCD_") && name.contains(char::is_whitespace) {
@@ -225,6 +227,15 @@ mod tests {
         let config =
             load_env_file(&format!("ETCD_NAME=a\nETCD_CONFIG_FILE={}", yaml.path().display())).unwrap();
         assert_eq!((config.name.as_str(), config.data_dir.to_str()), ("c", Some("/c")));
+    }
+
+    #[test]
+    fn size_of_both_kinds_of_file_is_limited() {
+        let large = "#".repeat(2 << 20);
+        let yaml = file_with(&large);
+        for text in [format!("ETCD_CONFIG_FILE={}", yaml.path().display()), large] {
+            assert!(load_env_file(&text).unwrap_err().to_string().contains("limit of 1 MiB"));
+        }
     }
 
     #[test]

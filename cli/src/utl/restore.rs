@@ -12,7 +12,7 @@ use datadir::{DataDir, DataDirError, Identity, member_dir};
 use recovery::snapshot_file::read::{self, Database};
 use recovery::snapshot_file::restore::{self, RestorePlan, RestoreTarget};
 use server::bootstrap;
-use server::config::flags::{Invocation, StartupError};
+use server::config::flags::{Invocation, StartupError, read_settings_file};
 use server::config::{self, Config, HostInfo, Loaded};
 use storage::deletion::{self, Evidence};
 use storage::disk::DiskError;
@@ -335,7 +335,8 @@ pub(crate) fn load_config(
     env: &[(String, String)],
     host: &HostInfo,
 ) -> Result<Config, RestoreError> {
-    let invocation = Invocation { program: "kontiki", args, env, read_file: &|path| fs::read(path) };
+    let invocation =
+        Invocation { program: "kontiki", args, env, read_file: &|path| read_settings_file(path) };
     match config::load(&invocation, host) {
         Loaded::Serve(config) => Ok(*config),
         Loaded::Failed(error, _) => Err(RestoreError::InvalidConfig(error)),

@@ -7,6 +7,7 @@ use std::num::ParseIntError;
 use engine::types::MemberId;
 use net::gocompat::url::Url;
 
+use super::prohibition::Prohibition;
 use crate::tls::TlsError;
 
 /// The reason why the identity of a new member cannot be determined.
@@ -63,6 +64,8 @@ pub(super) enum BootstrapError {
          the flags that it prints. To found a new cluster, first stop that member and move its data directory away"
     )]
     OtherCluster { url: Url, id: u64 },
+    #[error(transparent)]
+    Prohibited(#[from] Prohibition),
 }
 
 /// A peer URL that cannot be parsed. The field is the parser's message.

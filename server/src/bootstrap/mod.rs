@@ -13,6 +13,8 @@
 //! keeps its ID and joins the running cluster, whose leader repairs it. It is recognized by its peer URLs, because
 //! the IDs of a restored or imported cluster need not be those that its flags give.
 //!
+//! A member for which `prohibition` finds a reason does all of this, except that it founds no cluster.
+//!
 //! Everything here blocks, because it runs before the event loop starts.
 
 mod addresses;
@@ -20,6 +22,7 @@ mod discovery;
 mod error;
 mod forced;
 mod initial;
+mod prohibition;
 mod remote;
 
 use std::cmp::Reverse;
@@ -41,6 +44,7 @@ use discovery::srv::{SrvLookup, SrvSearch, look_up_with_system};
 use error::{AddressError, BootstrapError, InvalidUrl, LookupError, MembershipError};
 pub(crate) use forced::ForcedMember;
 use initial::InitialCluster;
+use prohibition::Prohibition;
 use remote::{HttpGet, PeerClient, RemoteCluster};
 
 /// How long a member of a new cluster waits for each of the others, which are usually not running yet. The
@@ -70,8 +74,8 @@ struct BootstrapIo<'a> {
 ///
 /// # Errors
 ///
-/// Fails if the clustering flags contradict each other or the running cluster, if discovery fails, or if no
-/// member of the cluster to join responds.
+/// Fails if the clustering flags contradict each other or the running cluster, if discovery fails, if no
+/// member of the cluster to join responds, or if the member would found a cluster and must not.
 pub fn bootstrap(
     config: &Config,
     peer_tls: Option<&TlsConfigs>,
@@ -82,7 +86,10 @@ pub fn bootstrap(
     let resolve = |host: &str| resolve_with_system(host, deadline);
     let http_get = |url: &Url, path: &str, timeout| remote::http_get(url, path, timeout, peer_tls);
     let io = BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up_with_system, log };
-    listing.map_or_else(|| plan(config, io), |listing| Ok(rejoin_as(config, listing, io)))
+    listing.map_or_else(
+        || plan(config, Prohibition::find(config), io),
+        |listing| Ok(rejoin_as(config, listing, io)),
+    )
 }
 
 /// Determines the identity of a member that is restored from a snapshot into a new cluster.
@@ -104,15 +111,17 @@ pub fn identity_for_restore(config: &Config) -> Result<Identity, StartupError> {
         look_up: &|records| Err(LookupError::new(records, "a restore does not use DNS discovery")),
         log: &log,
     };
-    plan(config, io).map(|(identity, _)| identity)
+    plan(config, None, io).map(|(identity, _)| identity)
 }
 
-/// Makes the checks of [`bootstrap`] that need neither another member nor a discovery service.
+/// Makes the checks of [`bootstrap`] that need neither another member nor a discovery service. Returns whether the
+/// member may found a cluster.
 ///
 /// # Errors
 ///
-/// Fails if `--name`, `--initial-cluster` and `--initial-advertise-peer-urls` contradict each other.
-pub fn check_cluster_flags(config: &Config, log: &Logger) -> Result<(), StartupError> {
+/// Fails if `--name`, `--initial-cluster` and `--initial-advertise-peer-urls` contradict each other. A member that
+/// must not found a cluster also fails if it has no other member to ask, or if its data is in another directory.
+pub fn check_first_start(config: &Config, log: &Logger) -> Result<bool, StartupError> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let io = BootstrapIo {
         resolve: &|host| resolve_with_system(host, deadline),
@@ -120,26 +129,40 @@ pub fn check_cluster_flags(config: &Config, log: &Logger) -> Result<(), StartupE
         look_up: &look_up_with_system,
         log,
     };
-    checked_cluster(config, io).map(drop).map_err(|error| StartupError::start(Vec::new(), error.to_string()))
+    let cluster = checked_cluster(config, io).map_err(|error| startup_error(config, &error))?;
+    let has_peers = config.discovery.is_some() || !cluster.urls_except(&config.name).is_empty();
+    match Prohibition::find(config) {
+        _ if config.initial_cluster_state == ClusterState::Existing => Ok(false),
+        None => Ok(true),
+        Some(Prohibition::IgnoredState { .. } | Prohibition::Marker { .. }) if has_peers => Ok(false),
+        Some(prohibition) => Err(startup_error(config, &prohibition.into())),
+    }
 }
 
-/// Implements [`bootstrap`] on top of `io`, and converts an error to the log messages that report it.
-fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), StartupError> {
-    create_or_join(config, io).map_err(|error| match error {
+/// Implements [`bootstrap`] on top of `io`.
+fn plan(
+    config: &Config,
+    prohibition: Option<Prohibition>,
+    io: BootstrapIo<'_>,
+) -> Result<(Identity, Vec<Member>), StartupError> {
+    let planned = checked_cluster(config, io).and_then(|cluster| match config.initial_cluster_state {
+        ClusterState::New => create_cluster(config, &cluster, prohibition, io),
+        ClusterState::Existing => join_cluster(config, &cluster, io),
+    });
+    planned.map_err(|error| startup_error(config, &error))
+}
+
+/// Converts `error` to the log messages that report it.
+fn startup_error(config: &Config, error: &BootstrapError) -> StartupError {
+    match error {
+        // The member may have data that is only out of reach, and deleting that is never the remedy.
+        BootstrapError::Prohibited(_) => StartupError::own(error.to_string()).without_fatal_level(),
         BootstrapError::EtcdCluster(_)
         | BootstrapError::OtherCluster { .. }
         | BootstrapError::Membership { error: MembershipError::LocalMemberMissing(_), .. } => {
             StartupError::own(error.to_string())
         }
-        _ => StartupError::start(hints(config, &error), error.to_string()),
-    })
-}
-
-fn create_or_join(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), BootstrapError> {
-    let cluster = checked_cluster(config, io)?;
-    match config.initial_cluster_state {
-        ClusterState::New => create_cluster(config, &cluster, io),
-        ClusterState::Existing => join_cluster(config, &cluster, io),
+        _ => StartupError::start(hints(config, error), error.to_string()),
     }
 }
 
@@ -180,10 +203,11 @@ fn initial_cluster(config: &Config, io: BootstrapIo<'_>) -> Result<InitialCluste
 }
 
 /// Returns the identity of the local member as one of the initial members of a new cluster, unless a running
-/// cluster shows that it has run before.
+/// cluster shows that it has run before. With a `prohibition`, it fails unless a running cluster takes the member.
 fn create_cluster(
     config: &Config,
     cluster: &InitialCluster,
+    prohibition: Option<Prohibition>,
     io: BootstrapIo<'_>,
 ) -> Result<(Identity, Vec<Member>), BootstrapError> {
     let token = match &config.discovery {
@@ -191,7 +215,8 @@ fn create_cluster(
         _ => &config.initial_cluster_token,
     };
     let identity = cluster.identity_of(&config.name, token);
-    if let Some(rejoined) = find_earlier_cluster(config, cluster, &identity, io)? {
+    let may_found = prohibition.is_none();
+    if let Some(rejoined) = find_earlier_cluster(config, cluster, &identity, may_found, io)? {
         return Ok(rejoined);
     }
     let identity = match &config.discovery {
@@ -204,7 +229,17 @@ fn create_cluster(
                 return Err(BootstrapError::DiscoveredDuplicateUrl(cluster.to_string()));
             }
             match cluster.urls_of(&config.name) {
-                Some(_) => Ok(cluster.identity_of(&config.name, token)),
+                Some(_) => {
+                    let identity = cluster.identity_of(&config.name, token);
+                    // Only now are there other members to ask, and this one will not run to be found by them.
+                    if !may_found
+                        && let Some(rejoined) =
+                            find_earlier_cluster(config, &cluster, &identity, may_found, io)?
+                    {
+                        return Ok(rejoined);
+                    }
+                    Ok(identity)
+                }
                 None => Err(BootstrapError::NameNotDiscovered {
                     name: config.name.clone(),
                     cluster: cluster.to_string(),
@@ -214,7 +249,7 @@ fn create_cluster(
         // Each member chose different placeholder names for the others. The real names are registered later.
         Some(Discovery::Srv(_)) => Ok(identity.without_names()),
     }?;
-    Ok((identity, Vec::new()))
+    prohibition.map_or(Ok((identity, Vec::new())), |prohibition| Err(prohibition.into()))
 }
 
 /// Returns the client for the other initial members. They are usually not running yet, so failed requests are not
@@ -228,12 +263,16 @@ fn initial_peers<'a>(config: &Config, io: BootstrapIo<'a>) -> PeerClient<'a> {
 /// the result of [`rejoin`] if it has. The first response does not settle that, because it may come from another
 /// emptied member, or from one that a restore has left out.
 ///
+/// Unless it `may_found` a cluster, a member that `member add` has announced joins, as with the state `existing`. An
+/// initial member that has never run does not, because it would complete a founding.
+///
 /// Fails if some of them run in a cluster that does not know the local member, and the rest could found a second
 /// cluster without them.
 fn find_earlier_cluster(
     config: &Config,
     cluster: &InitialCluster,
     identity: &Identity,
+    may_found: bool,
     io: BootstrapIo<'_>,
 ) -> Result<Option<(Identity, Vec<Member>)>, BootstrapError> {
     let local_urls = cluster.urls_of(&config.name).unwrap_or_default();
@@ -244,6 +283,7 @@ fn find_earlier_cluster(
             || (member.name == config.name && same_addresses(&urls, local_urls, io.resolve).is_ok())
     };
     let (mut foreign, mut earlier) = (Vec::new(), Vec::new());
+    let mut was_added = false;
     for other in identity.initial_members.iter().filter(|member| member.id != identity.member_id) {
         let urls = cluster.urls_of(&other.name).unwrap_or_default();
         let Ok(remote) = initial_peers(config, io).cluster(urls) else { continue };
@@ -256,11 +296,15 @@ fn find_earlier_cluster(
         match local.map(|member| (member.id, member.has_registered())) {
             Some((member_id, true)) => earlier.push((remote, member_id)),
             None if remote.id != identity.cluster_id => foreign.push(remote),
-            Some((_, false)) | None => {}
+            Some((member_id, false)) => was_added |= member_id != identity.member_id,
+            None => {}
         }
     }
     if let Some((remote, member_id)) = most_reported(earlier, |(remote, _)| remote.id) {
         return Ok(Some(rejoin(remote, member_id)));
+    }
+    if was_added && !may_found {
+        return join_cluster(config, cluster, io).map(Some);
     }
     let count = identity.initial_members.len();
     match foreign.first().filter(|_| 2 * (count - foreign.len()) > count) {

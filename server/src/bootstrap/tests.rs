@@ -1,6 +1,8 @@
 //! Tests of the first start, from command-line flags to an identity or an error.
 
+use std::fs;
 use std::net::IpAddr;
+use std::path::Path;
 
 use client::HttpResponse;
 
@@ -14,11 +16,27 @@ type Headers<'a> = &'a [(&'a str, &'a str)];
 /// The responses of other members, as `(URL with path, headers, body)`.
 type Responses<'a> = &'a [(&'a str, Headers<'a>, &'a str)];
 
-fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Vec<Member>), StartupError> {
+fn load(line: &str, env: &[(&str, &str)], yaml: &str) -> Box<Config> {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-    let read_file = |_: &str| Ok(Vec::new());
-    let invocation = Invocation { program: "kontiki", args: &args, env: &[], read_file: &read_file };
+    let env: Vec<_> = env.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let read_file = |_: &str| Ok(yaml.into());
+    let invocation = Invocation { program: "kontiki", args: &args, env: &env, read_file: &read_file };
     let Loaded::Serve(config) = config::load(&invocation, &HostInfo::default()) else { panic!("{line}") };
+    config
+}
+
+fn no_log() -> Logger {
+    Logger::open(&logging::Options { outputs: Vec::new(), ..Default::default() }).unwrap()
+}
+
+fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Vec<Member>), StartupError> {
+    plan_with_config(responses, &load(line, &[], ""))
+}
+
+fn plan_with_config(
+    responses: Responses<'_>,
+    config: &Config,
+) -> Result<(Identity, Vec<Member>), StartupError> {
     let resolve = |name: &str| match name {
         "a.example" => Ok(vec![IpAddr::from([10, 0, 0, 7])]),
         _ => Err(LookupError::new(name, "no such host")),
@@ -35,8 +53,8 @@ fn plan_with_peers(responses: Responses<'_>, line: &str) -> Result<(Identity, Ve
         "_etcd-server._tcp.example.com" => Ok(vec![("a.example.".into(), 1), ("10.0.0.8".into(), 1)]),
         _ => Err(LookupError::new(records, "no such host")),
     };
-    let log = Logger::open(&logging::Options { outputs: Vec::new(), ..Default::default() }).unwrap();
-    plan(&config, BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up, log: &log })
+    let io = BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up, log: &no_log() };
+    plan(config, Prohibition::find(config), io)
 }
 
 fn plan_without_peers(line: &str) -> Result<Identity, StartupError> {
@@ -271,4 +289,107 @@ fn members_discovered_through_dns_have_no_names() {
         failure.error(),
         "error setting up initial cluster: cannot find local etcd member \"c\" in SRV records"
     );
+}
+
+const MARKER: &str = "KONTIKI_NO_NEW_CLUSTER_FILE";
+const STATE: &str = "ETCD_INITIAL_CLUSTER_STATE";
+
+/// The settings of [`B`] as a configuration file.
+const B_FILE: &str = "name: b\ninitial-advertise-peer-urls: http://10.0.0.2:1\n\
+                      initial-cluster: a=http://10.0.0.1:1,b=http://10.0.0.2:1\n";
+
+/// Returns configurations of member `b` that must not found a cluster, each with the text that names the cause.
+fn prohibited_configs(dir: &Path) -> Vec<(Config, String)> {
+    let [marker, data] = ["marker", "data"].map(|name| dir.join(name).display().to_string());
+    fs::write(&marker, "").unwrap();
+    fs::create_dir_all(dir.join("data/member")).unwrap();
+    fs::write(dir.join("data/member/identity"), "").unwrap();
+    let file = ("ETCD_CONFIG_FILE", "c.yml");
+    let configs = [
+        (load(B, &[(MARKER, &marker)], ""), &*marker),
+        (load("", &[file, (MARKER, &marker)], B_FILE), &*marker),
+        (load("", &[file, (STATE, "existing")], B_FILE), STATE),
+        (load("", &[file, (STATE, "existing\r")], &format!("{B_FILE}initial-cluster-state: new")), STATE),
+        (load("--initial-cluster-state=existing", &[file], B_FILE), "the flag --initial-cluster-state"),
+        (load("", &[file], &format!("{B_FILE}initial_cluster_state: existing")), "initial_cluster_state"),
+        (load(B, &[("ETCD_DATA_DIR", &format!("{data} # SSD")), (MARKER, &marker)], ""), "lengthened"),
+        (load(B, &[("ETCD_DATA_DIR", dir.to_str().unwrap())], ""), "its subdirectory"),
+        (load("", &[file, ("ETCD_DATA_DIR", &data)], B_FILE), "the variable ETCD_DATA_DIR"),
+        (load("", &[file], &format!("{B_FILE}data_dir: {data}")), "data_dir"),
+    ];
+    configs.into_iter().map(|(config, cause)| (*config, cause.to_owned())).collect()
+}
+
+/// Plans the start of `b` while `a` runs, has `a_fields`, and lists `b` with `id` and `b_fields`.
+fn plan_beside_a(
+    config: &Config,
+    a_fields: &str,
+    id: MemberId,
+    b_fields: &str,
+) -> Result<Identity, StartupError> {
+    let members = format!(
+        r#"[{{"id":17,"peerURLs":["http://10.0.0.1:1"]{a_fields}}},
+            {{"id":{id},"peerURLs":["http://10.0.0.2:1"]{b_fields}}}]"#
+    );
+    let responses: Responses<'_> = &[
+        ("http://10.0.0.1:1/members", KONTIKI_HEADERS, &members),
+        ("http://10.0.0.1:1/version", KONTIKI_HEADERS, VERSION),
+    ];
+    plan_with_config(responses, config).map(|(identity, _)| identity)
+}
+
+const REGISTERED: &str = r#","clientURLs":["http://10.0.0.9:2"]"#;
+
+#[test]
+fn prohibition_forbids_beginning_or_completing_a_founding() {
+    let dir = tempfile::tempdir().unwrap();
+    let id = plan_without_peers(B).unwrap().member_id;
+    for (config, cause) in prohibited_configs(dir.path()) {
+        for failure in [
+            plan_with_config(&[], &config).unwrap_err(),
+            plan_beside_a(&config, "", id, "").unwrap_err(),
+            plan_beside_a(&config, REGISTERED, id, "").unwrap_err(),
+        ] {
+            assert!(failure.error().contains(&cause), "{cause}: {}", failure.error());
+            assert_eq!(failure.error_log.level, Level::Error);
+        }
+    }
+}
+
+#[test]
+fn prohibition_allows_a_repair_a_join_and_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let founder = plan_without_peers(B).unwrap();
+    let joined = |member_id| Ok(Identity { cluster_id: 0xc1, member_id, initial_members: Vec::new() });
+    for (mut config, cause) in prohibited_configs(dir.path()) {
+        assert_eq!(identity_for_restore(&config).as_ref(), Ok(&founder), "{cause}");
+        for state in [ClusterState::New, ClusterState::Existing] {
+            config.initial_cluster_state = state;
+            for (id, fields) in
+                [(founder.member_id, REGISTERED), (MemberId(18), REGISTERED), (MemberId(18), "")]
+            {
+                assert_eq!(plan_beside_a(&config, REGISTERED, id, fields), joined(id), "{cause}, {state:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn cluster_is_founded_unless_the_marker_may_exist_or_an_ignored_state_is_existing() {
+    let dir = tempfile::tempdir().unwrap();
+    let [absent, looping] =
+        ["etc/marker", "loop/marker"].map(|name| dir.path().join(name).display().to_string());
+    std::os::unix::fs::symlink("loop", dir.path().join("loop")).unwrap();
+    let founds = |variable| plan_with_config(&[], &load("--config-file=c.yml", &[variable], B_FILE)).is_ok();
+    assert!(founds((MARKER, &*absent)) && founds((MARKER, "")) && founds((STATE, "new")));
+    assert!(!founds((MARKER, &*looping)));
+}
+
+#[test]
+fn check_of_a_prohibited_member_passes_only_if_it_has_peers_to_ask() {
+    let check =
+        |state, yaml| check_first_start(&load("--config-file=c.yml", &[(STATE, state)], yaml), &no_log());
+    assert_eq!(check("new", B_FILE), Ok(true));
+    assert_eq!(check("existing", B_FILE), Ok(false));
+    assert!(check("existing", "name: b").unwrap_err().error().contains(STATE));
 }

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use datadir::{DirState, check_no_member_below, member_dir};
+use datadir::{DirState, member_dir};
 use net::gocompat::url::Scheme;
 use net::tls::expiry::CertificateExpiry;
 use rustix::fs::{Access, FsWord, PROC_SUPER_MAGIC, access, statfs};
@@ -12,9 +12,9 @@ use rustix::io::Errno;
 use rustls::pki_types::UnixTime;
 
 use super::certificate_check::{self, CertificateProblem};
-use crate::bootstrap::check_cluster_flags;
+use crate::bootstrap::check_first_start;
+use crate::config::Config;
 use crate::config::flags::StartupError;
-use crate::config::{ClusterState, Config};
 use crate::lifecycle::error::RunError;
 use crate::lifecycle::listeners::resolve;
 use crate::lifecycle::startup::{check_host, inspect_data_dir, load_jwt, load_tls};
@@ -26,13 +26,16 @@ use crate::tls::ExpiryLog;
 pub struct DryRun {
     /// The contents of the data directory.
     pub state: DirState,
+    /// Whether the member has no data, and founds a cluster unless the other members know it.
+    pub may_found: bool,
     /// The configured certificate that expires first, if there is one.
     pub first_expiry: Option<CertificateExpiry>,
     /// The reasons why TLS connections would fail. They do not prevent a start.
     pub certificate_problems: Vec<CertificateProblem>,
 }
 
-/// Checks whether a member could start with `config`. Warnings are written to `log`.
+/// Checks whether a member could start with `config`. Warnings are written to `log`, except for
+/// [`Config::open_port_warnings`], which the caller must report.
 ///
 /// The checks cover the limits of this process, the data directory, the log files, the TLS files, the key for
 /// tokens and the listen URLs. For a new member they also cover the clustering flags, which may resolve host names.
@@ -42,7 +45,9 @@ pub struct DryRun {
 /// Returns the first error that a start would report.
 pub fn dry_run(config: &Config, log: &Logger) -> Result<DryRun, StartupError> {
     tuning::probe::limits::prepare();
-    config.deferred_logs.iter().for_each(|message| message.log(log));
+    let messages =
+        config.deferred_logs.iter().filter(|message| !config.open_port_warnings.contains(&message.msg));
+    messages.for_each(|message| message.log(log));
     check(config, log).map_err(RunError::into_startup_error)
 }
 
@@ -78,17 +83,13 @@ fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
             resolve(url)?;
         }
     }
-    if is_new {
-        check_cluster_flags(config, log).map_err(RunError::Bootstrap)?;
-        if config.initial_cluster_state == ClusterState::New {
-            check_no_member_below(&config.data_dir).map_err(RunError::data_dir)?;
-        }
-    }
+    let may_found = is_new && check_first_start(config, log).map_err(RunError::Bootstrap)?;
     for dir in config.wal_dir.iter().chain([&member_dir(&config.data_dir)]) {
         check_writable(dir, usize::MAX)?;
     }
     Ok(DryRun {
         state,
+        may_found,
         certificate_problems,
         first_expiry: expiries.into_iter().min_by_key(|expiry| expiry.not_after_unix_seconds),
     })

@@ -20,6 +20,8 @@ pub enum FlagChange {
     ReplaceByGate(String, String),
     /// The target version does not know this feature gate.
     RemoveGate(&'static str),
+    /// The flag is set in the configuration file, but etcd has no key for it.
+    LeaveFile(String),
 }
 
 impl fmt::Display for FlagChange {
@@ -31,6 +33,11 @@ impl fmt::Display for FlagChange {
                 write!(f, "remove --{old}, and add --feature-gates={gate}")
             }
             FlagChange::RemoveGate(gate) => write!(f, "remove {gate} from --feature-gates"),
+            FlagChange::LeaveFile(name) => write!(
+                f,
+                "replace the configuration file by flags or variables, because etcd cannot read --{name} from a \
+                 file, and would accept revoked certificates"
+            ),
         }
     }
 }
@@ -46,6 +53,8 @@ impl Config {
             // `--force-new-cluster` would make etcd remove the other members.
             if name.starts_with("kontiki-") || (name == "force-new-cluster" && self.force_new_cluster) {
                 changes.push(FlagChange::Remove(name));
+            } else if name.ends_with("-crl-file") && self.config_file.is_some() && !set.value.is_empty() {
+                changes.push(FlagChange::LeaveFile(name));
             } else if name == "feature-gates" {
                 let is_unknown = |since| version.is_some_and(|version| version < since);
                 let unknown =
@@ -77,13 +86,19 @@ mod tests {
     fn changes(line: &str, version: Option<EtcdVersion>) -> Vec<String> {
         let args: Vec<String> = line.split_whitespace().map(String::from).collect();
         let env = [("ETCD_KONTIKI_THREADS".to_owned(), "2".to_owned())];
-        let invocation =
-            Invocation { program: "kontiki", args: &args, env: &env, read_file: &|_| Ok(Vec::new()) };
+        let read_file = |_: &str| Ok(b"peer-transport-security: {crl-file: a}".to_vec());
+        let invocation = Invocation { program: "kontiki", args: &args, env: &env, read_file: &read_file };
         let host = HostInfo { default_address: None, is_terminal: false };
         let Loaded::Serve(config) = load(&invocation, &host) else { panic!("{line} is rejected") };
         let mut changes: Vec<_> = config.changes_for_etcd(version).iter().map(ToString::to_string).collect();
         changes.sort();
         changes
+    }
+
+    #[test]
+    fn revocation_list_needs_a_change_only_in_a_file() {
+        assert_eq!(changes("--peer-crl-file=a", None), ["remove --kontiki-threads"]);
+        assert!(changes("--config-file=c.yml", None)[0].contains("cannot read --peer-crl-file from a file"));
     }
 
     #[test]

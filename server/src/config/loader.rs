@@ -50,6 +50,10 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The flags of which any one turns off the short output on a terminal.
 const LOG_FLAGS: [&str; 4] = ["logger", "log-outputs", "log-level", "log-format"];
 
+/// The variable that names [`Config::no_new_cluster_file`]. It belongs to the service and not to the member, so it
+/// has no flag, and a configuration file does not replace it.
+const NO_NEW_CLUSTER_FILE: &str = "KONTIKI_NO_NEW_CLUSTER_FILE";
+
 /// The result of [`load`], which tells the process what to do next.
 #[derive(Debug)]
 pub enum Loaded {
@@ -88,8 +92,10 @@ pub fn load(invocation: &Invocation<'_>, host: &HostInfo) -> Loaded {
             return Loaded::Failed(failure, default_log);
         }
     };
+    let marker = invocation.env.iter().find(|(name, path)| name == NO_NEW_CLUSTER_FILE && !path.is_empty());
+    let no_new_cluster_file = marker.map(|(_, path)| PathBuf::from(path));
     match validate_and_build(values, &log, host, running) {
-        Ok(config) => Loaded::Serve(Box::new(config)),
+        Ok(config) => Loaded::Serve(Box::new(Config { no_new_cluster_file, ..config })),
         Err(failure) => Loaded::Failed(failure, log),
     }
 }
@@ -142,11 +148,11 @@ fn validate_and_build(
     support::log_ineffective(&values, &mut deferred_logs);
     match build(&values, log, host, &mut deferred_logs) {
         Ok(config) => {
-            security_warnings::log(&values, &config, &mut deferred_logs);
+            let open_port_warnings = security_warnings::log(&values, &config, &mut deferred_logs);
             if let Some(tracing) = &config.tracing {
                 support::log_tracing_address(&tracing.address, &mut deferred_logs);
             }
-            Ok(Config { deferred_logs, ..config })
+            Ok(Config { deferred_logs, open_port_warnings, ..config })
         }
         // etcd reports this error under a message of its own.
         Err(error @ ConfigError::ZeroCertValidity) => {
@@ -203,6 +209,8 @@ fn build(
             "existing" => ClusterState::Existing,
             _ => ClusterState::New,
         },
+        ignored_settings: values.ignored.clone(),
+        no_new_cluster_file: None,
         discovery: check::discovery(values),
         force_new_cluster: values.bool("force-new-cluster"),
         initial_cluster_token: values.text("initial-cluster-token").to_owned(),
@@ -294,6 +302,8 @@ fn build(
         audit: audit::options(values, log)?,
         test: test_settings(values),
         log: log.clone(),
+        config_file: values.config_file.clone(),
+        open_port_warnings: Vec::new(),
         deferred_logs: Vec::new(),
         redacted_flags: flags::redact_flags(values),
         name,

@@ -1,11 +1,12 @@
 //! Warnings about security flags that have no effect in their combination with other flags.
 //!
 //! Such a flag makes the configuration look more secure than it really is. etcd accepts these combinations, so
-//! they cannot be errors. The rules look at the finished [`Config`], which is what the server acts on.
+//! a member starts with them, but `kontiki check-config` fails for those that leave a port open. The rules look at the
+//! finished [`Config`], which is what the server acts on.
 
 use net::gocompat::url::Url;
 
-use super::flags::{DeferredLog, FlagValues, all_flags};
+use super::flags::{DeferredLog, FlagValues, all_flags, place_in_file};
 use super::security::TlsInfo;
 use super::settings::{AllowList, Config, Discovery};
 use super::support;
@@ -17,8 +18,10 @@ struct PortFlags {
     auto_tls: &'static str,
     ca: &'static str,
     cert_auth: &'static str,
-    /// The flags that change how a certificate is checked, and so need one to be required.
+    /// The flags that reject some certificates, and so need one to be required.
     checks: &'static [&'static str],
+    /// The flags that skip a check of a required certificate.
+    exemptions: &'static [&'static str],
 }
 
 const CLIENT: PortFlags = PortFlags {
@@ -27,6 +30,7 @@ const CLIENT: PortFlags = PortFlags {
     ca: "trusted-ca-file",
     cert_auth: "client-cert-auth",
     checks: &["client-crl-file", "client-cert-allowed-hostname", "kontiki-client-cert-allowed-cn"],
+    exemptions: &[],
 };
 
 const PEER: PortFlags = PortFlags {
@@ -34,12 +38,8 @@ const PEER: PortFlags = PortFlags {
     auto_tls: "peer-auto-tls",
     ca: "peer-trusted-ca-file",
     cert_auth: "peer-client-cert-auth",
-    checks: &[
-        "peer-crl-file",
-        "peer-cert-allowed-cn",
-        "peer-cert-allowed-hostname",
-        "peer-skip-client-san-verification",
-    ],
+    checks: &["peer-crl-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"],
+    exemptions: &["peer-skip-client-san-verification"],
 };
 
 const DISCOVERY_TLS: [&str; 5] = [
@@ -50,9 +50,10 @@ const DISCOVERY_TLS: [&str; 5] = [
     "discovery-insecure-skip-tls-verify",
 ];
 
-/// Adds a warning to `deferred_logs` for each security flag in `values` that has no effect in `config`.
-pub(super) fn log(values: &FlagValues, config: &Config, deferred_logs: &mut Vec<DeferredLog>) {
-    let mut warnings = Warnings { values, deferred_logs };
+/// Adds a warning to `deferred_logs` for each security flag in `values` that has no effect in `config`. Returns the
+/// texts of the warnings about a port that admits more clients or peers than a flag demands.
+pub(super) fn log(values: &FlagValues, config: &Config, deferred_logs: &mut Vec<DeferredLog>) -> Vec<String> {
+    let mut warnings = Warnings { values, deferred_logs, open_ports: Vec::new() };
     warnings.tls(config);
     warnings.http(config);
     warnings.tokens(&config.auth_token);
@@ -63,11 +64,13 @@ pub(super) fn log(values: &FlagValues, config: &Config, deferred_logs: &mut Vec<
             "--kontiki-audit-log does not name a file",
         );
     }
+    warnings.open_ports
 }
 
 struct Warnings<'a> {
     values: &'a FlagValues,
     deferred_logs: &'a mut Vec<DeferredLog>,
+    open_ports: Vec<String>,
 }
 
 impl Warnings<'_> {
@@ -75,19 +78,23 @@ impl Warnings<'_> {
         self.deferred_logs.push(DeferredLog::new(Level::Warn, msg));
     }
 
-    fn ineffective(&mut self, names: &[&'static str], reason: &str) {
-        self.warn_if_changed(names, &format!("has no effect: {reason}"));
+    fn warn_of_open_port(&mut self, msg: String) {
+        self.open_ports.push(msg.clone());
+        self.warn(msg);
     }
 
-    /// Warns about each of the flags `names` that differs from its default. `text` follows the flag's name.
-    fn warn_if_changed(&mut self, names: &[&'static str], text: &str) {
-        for name in names {
-            let name = support::effective_name(self.values, name);
-            let flag = all_flags().find(|flag| flag.name == name).expect("the flag is in the table");
-            if self.values.is_changed(flag) {
-                self.warn(format!("--{name} {text}"));
-            }
+    fn ineffective(&mut self, names: &[&'static str], reason: &str) {
+        for name in self.changed(names) {
+            self.warn(format!("--{name} has no effect: {reason}"));
         }
+    }
+
+    /// Returns those of the flags `names` that differ from their defaults.
+    fn changed(&self, names: &[&'static str]) -> Vec<&'static str> {
+        let names = names.iter().map(|name| support::effective_name(self.values, name));
+        let flags =
+            names.map(|name| all_flags().find(|flag| flag.name == name).expect("the flag is in the table"));
+        flags.filter(|flag| self.values.is_changed(flag)).map(|flag| flag.name).collect()
     }
 
     fn tls(&mut self, config: &Config) {
@@ -121,25 +128,54 @@ impl Warnings<'_> {
     }
 
     fn port(&mut self, flags: &PortFlags, tls: &TlsInfo, uses_tls: bool) {
-        let PortFlags { role, auto_tls, ca, cert_auth, checks } = *flags;
-        let all = [&[ca, cert_auth][..], checks].concat();
-        // Some of the peer flags still apply to the connections that the member dials.
-        let is_open = format!("has no effect on incoming connections, so anyone can connect as a {role}");
-        if !uses_tls {
-            self.warn_if_changed(&all, &format!("{is_open}: no {role} listen URL uses TLS; use https URLs"));
+        let PortFlags { role, auto_tls, ca, cert_auth, checks, exemptions } = *flags;
+        let demands = [&[ca, cert_auth][..], checks].concat();
+        self.replaced_by_file(flags, &demands);
+        let reason = if !uses_tls {
+            format!("no {role} listen URL uses TLS; use https URLs")
         } else if tls.self_signed.is_some() {
             let reason =
                 format!("--{auto_tls} replaces the other TLS flags; configure a certificate instead");
-            self.warn_if_changed(&all, &format!("{is_open}: {reason}"));
             if role == PEER.role {
                 self.ineffective(&["peer-client-cert-file", "peer-client-key-file"], &reason);
             }
+            reason
         } else if !tls.requires_client_cert() {
-            self.warn_if_changed(checks, &format!("{is_open}: no certificate is required; set --{ca}"));
-        } else if tls.trusted_ca_file.is_empty() {
-            self.warn(format!(
-                "--{cert_auth} accepts the certificates of every CA that this host trusts; set --{ca} to your own CA"
+            format!("no certificate is required; set --{ca}")
+        } else {
+            if tls.trusted_ca_file.is_empty() {
+                self.warn_of_open_port(format!(
+                    "--{cert_auth} accepts the certificates of every CA that this host trusts; set --{ca} to your own CA"
+                ));
+            }
+            return;
+        };
+        // Some of the peer flags still apply to the connections that the member dials.
+        for name in self.changed(&demands) {
+            self.warn_of_open_port(format!(
+                "--{name} has no effect on incoming connections, so anyone can connect as a {role}: {reason}"
             ));
+        }
+        self.ineffective(exemptions, &reason);
+    }
+
+    /// Warns about the flags and variables among `demands` that the configuration file replaces without making the
+    /// same demand.
+    fn replaced_by_file(&mut self, flags: &PortFlags, demands: &[&'static str]) {
+        let values = self.values;
+        for setting in values.ignored.iter().filter(|setting| demands.contains(&setting.flag)) {
+            let in_file = if setting.flag == flags.cert_auth {
+                vec![flags.cert_auth, flags.ca]
+            } else {
+                vec![setting.flag]
+            };
+            if !setting.is_off() && self.changed(&in_file).is_empty() {
+                self.warn_of_open_port(format!(
+                    "{} has no effect, because the configuration file replaces all flags and variables; set {}",
+                    setting.origin,
+                    place_in_file(setting.flag)
+                ));
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use net::tls::protocol::Protocol;
 use service::http::status::FlagReport;
 use tuning::profile::{IoBackendKind, WalSync};
 
-use super::flags::{DeferredLog, Gate, StartupError};
+use super::flags::{DeferredLog, Gate, IgnoredSetting, StartupError};
 use super::security::TlsInfo;
 use crate::telemetry::audit::AuditOptions;
 use crate::telemetry::logging::{self, Logger};
@@ -70,6 +70,10 @@ pub struct Config {
     pub initial_cluster_is_default: bool,
     /// Whether a member with a new data directory creates a cluster or joins one.
     pub initial_cluster_state: ClusterState,
+    /// The settings that do not apply because of the configuration file. Some of them still forbid founding a cluster.
+    pub ignored_settings: Vec<IgnoredSetting>,
+    /// The file whose existence forbids founding a cluster. The systemd unit creates it once the member is ready.
+    pub no_new_cluster_file: Option<PathBuf>,
     /// How a new member finds the other members, if `--initial-cluster` does not list them.
     pub discovery: Option<Discovery>,
     /// Whether to remove all other members at startup and continue as a single-member cluster.
@@ -166,6 +170,10 @@ pub struct Config {
     pub test: TestSettings,
     /// The level, format and outputs of the server's log.
     pub log: logging::Options,
+    /// The path of the configuration file, if the settings come from one.
+    pub config_file: Option<String>,
+    /// The warnings among `deferred_logs` about a port that admits more clients or peers than a flag demands.
+    pub open_port_warnings: Vec<String>,
     /// Messages produced while loading the configuration, to be logged in order once the logger is open.
     pub deferred_logs: Vec<DeferredLog>,
     /// The values of all flags without secrets, for `/status/config`.

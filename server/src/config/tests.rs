@@ -412,8 +412,35 @@ fn certificate_check_has_a_warning_unless_its_port_requires_certificates() {
                 (format!("{urls} {auto} --{ca}=a --{auth}"), vec![ca, auth, check]),
                 (format!("{pair} --{ca}=a --{auth}"), vec![ca, auth, check]),
             ] {
-                assert_eq!(flags_with_warnings(&format!("{line} --{check}=x")), expected, "{line} --{check}");
+                let line = format!("{line} --{check}=x");
+                assert_eq!(flags_with_warnings(&line), expected, "{line}");
+                assert_eq!(config(&line).open_port_warnings.len(), expected.len(), "{line}");
             }
+        }
+    }
+    assert!(
+        config("--peer-skip-client-san-verification --tls-min-version=TLS1.3").open_port_warnings.is_empty()
+    );
+}
+
+#[test]
+fn certificate_flag_that_a_file_replaces_leaves_a_port_open_unless_the_file_has_it_too() {
+    let yaml = "listen-client-urls: https://127.0.0.1:1\n\
+                client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: a}";
+    for (flag, value, is_open) in [
+        ("trusted-ca-file", "a", false),
+        ("client-cert-auth", "true", false),
+        ("client-crl-file", "a", true),
+        ("peer-client-cert-auth", "true", true),
+        ("peer-client-cert-auth", "false", false),
+        ("peer-trusted-ca-file", "", false),
+    ] {
+        let (line, variable) = (format!("--config-file=c.yml --{flag}={value}"), flags::env_var_name(flag));
+        for (line, env) in [(&*line, &[][..]), ("--config-file=c.yml", &[(&*variable, value)][..])] {
+            let Loaded::Serve(config) = loaded(line, yaml, env, &HostInfo::default()) else {
+                panic!("{line}")
+            };
+            assert_eq!(config.open_port_warnings.len(), usize::from(is_open), "{line} {env:?}");
         }
     }
 }

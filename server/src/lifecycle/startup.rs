@@ -122,10 +122,6 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     } else {
         let (identity, members) =
             bootstrap(config, peer_tls, inherited_listing(), log).map_err(RunError::Bootstrap)?;
-        // A member that joins a running cluster has no initial members, and gets the cluster's data.
-        if !identity.initial_members.is_empty() {
-            datadir::check_no_member_below(&config.data_dir).map_err(RunError::data_dir)?;
-        }
         (Some(identity), members)
     };
 

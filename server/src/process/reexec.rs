@@ -18,6 +18,7 @@ use engine::replica::handshake::Listing;
 use engine::types::MemberId;
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use crate::config::flags::read_settings_file;
 use crate::runtime::listen::close_on_exec;
 
 /// The environment variable that marks a process started by [`reexec`], so that one-time actions such as
@@ -38,9 +39,9 @@ static CONFIG: OnceLock<Vec<u8>> = OnceLock::new();
 ///
 /// # Errors
 ///
-/// Returns an error if the file cannot be read.
+/// Returns an error if the file cannot be read, or is too large.
 pub(crate) fn read_config_file(path: &str) -> io::Result<Vec<u8>> {
-    let contents = std::fs::read(std::env::var_os(CONFIG_COPY).unwrap_or_else(|| path.into()))?;
+    let contents = read_settings_file(std::env::var_os(CONFIG_COPY).unwrap_or_else(|| path.into()))?;
     Ok(CONFIG.get_or_init(|| contents).clone())
 }
 

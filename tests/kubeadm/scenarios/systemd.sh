@@ -5,8 +5,9 @@ source "$LAB_REPOSITORY/tests/kubeadm/lib/scenario.sh"
 etcdctl() { on "$1" etcdctl --dial-timeout 60s --command-timeout 60s "${@:2}"; }
 has_value() { prints "$3" etcdctl "$1" get "$2" --print-value-only; }
 property() { on "$1" systemctl show --value --property "$2" kontiki; }
+has_logged() { [[ $(on "$1" journalctl --unit kontiki --output cat) == *"$2"* ]]; }
 
-# Starts the installed service, and takes it through a crash, a boot and a stop.
+# Starts the installed service, and takes it through a crash, a boot, a stop and a start without its data.
 check_service() { # NODE FORMAT
   on "$1" systemctl enable --now --no-block kontiki
   require "$2: systemd is told that the server is ready" eventually prints active property "$1" ActiveState
@@ -23,6 +24,12 @@ check_service() { # NODE FORMAT
 
   on "$1" systemctl stop kontiki
   check "$2: a stop counts as a success" prints success property "$1" Result
+
+  on "$1" mv -T /var/lib/kontiki/data /var/lib/kontiki/away
+  on "$1" systemctl start --no-block kontiki
+  check "$2: without its data, the server founds no cluster" eventually has_logged "$1" 'rm /etc/kontiki/no-new-cluster'
+  on "$1" systemctl stop kontiki
+  on "$1" mv -T /var/lib/kontiki/away /var/lib/kontiki/data
 }
 
 backup_property() { on "$1" systemctl show --value --property "$2" kontiki-backup; }
@@ -81,6 +88,7 @@ check "package: the purge disables the service" \
   on cp1 test ! -L /etc/systemd/system/multi-user.target.wants/kontiki.service
 check "package: the purge disables the backup" \
   on cp1 test ! -L /etc/systemd/system/multi-user.target.wants/kontiki-backup.service
+check "package: the purge allows a new cluster" on cp1 test ! -e /etc/kontiki/no-new-cluster
 check "package: the purge keeps the data" on cp1 test -d /var/lib/kontiki/data/member
 
 start_node cp2
@@ -92,7 +100,6 @@ check_backup cp2 tarball
 # Prints the commands that the service has logged when it refused to start.
 advice() { on "$1" journalctl --unit kontiki --output cat | sed -n '/^ *systemctl stop kontiki/,/systemctl enable/p'; }
 has_advice() { [[ $(advice "$1") == *"systemctl enable"* ]]; }
-has_logged() { [[ $(on "$1" journalctl --unit kontiki --output cat) == *"$2"* ]]; }
 
 follow_migration_guide() { GUIDE=migrate-from-etcd.md follow_guide "$@"; }
 writes_and_has_compared() { etcdctl "$1" put rehearsed 1 && has_compared_writes "$1"; }

@@ -54,6 +54,8 @@ pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
         return;
     }
     check_config_file(config, report);
+    // These ports are just as open under etcd, so they are no reason against the switch.
+    config.open_port_warnings.iter().for_each(|warning| report(CheckResult::warning("Flags", warning)));
     match dry_run(config, log) {
         Ok(found) => {
             report(check_flags(config));
@@ -100,9 +102,9 @@ fn check_directory(config: &Config) -> CheckResult {
             format!("{dir} already holds a Kontiki member; run this check on the nodes that still have etcd")
         }
         Ok(DirState::Fresh | DirState::Unfinished) => {
-            match datadir::check_no_member_below(&config.data_dir) {
-                Err(DataDirError::MemberBelow(_, below)) => {
-                    format!("{dir} holds no member, but {} does; set --data-dir to that", below.display())
+            match datadir::check_no_member_nearby(&config.data_dir) {
+                Err(DataDirError::MemberBelow(_, other) | DataDirError::LengthenedPath(_, other)) => {
+                    format!("{dir} holds no member, but {} does; set --data-dir to that", other.display())
                 }
                 _ => format!("{dir} holds no member; give this command etcd's flags and ETCD_* variables"),
             }
@@ -125,7 +127,7 @@ fn check_certificates(found: &DryRun, report: ReportCheck<'_>) {
     }
 }
 
-/// Reports the parts of the configuration file that are ignored. One of them may be a misspelled TLS setting.
+/// Reports the parts of the configuration file that are ignored.
 fn check_config_file(config: &Config, report: ReportCheck<'_>) {
     for message in &config.deferred_logs {
         if [UNKNOWN_KEY, FURTHER_DOCUMENTS].contains(&message.msg.as_str()) {

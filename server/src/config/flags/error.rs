@@ -69,6 +69,9 @@ pub(super) enum FileError {
     InvalidUrls { key: String, error: ValueError },
     #[error("unexpected clusterState {0:?}")]
     UnknownClusterState(String),
+    /// Each text names a key and its right place.
+    #[error("the configuration file has security settings that would be ignored: {}", .0.join("; "))]
+    DroppedProtections(Vec<String>),
     #[error("invalid value {value:?} for key {key}: {error}")]
     InvalidChoice { key: String, value: String, error: ValueError },
     #[error(transparent)]

@@ -2,24 +2,30 @@
 //!
 //! The keys are flag names, except in the four nested sections listed in [`NESTED`]. Each value is converted
 //! to the text that its flag would take, and is then validated like a command-line value. Unknown keys are
-//! ignored, as in etcd, but with a warning. Durations are integers in nanoseconds, because that is how Go
-//! decodes them.
+//! ignored, as in etcd, but with a warning, unless they would protect the member (see [`dropped`]). Durations are
+//! integers in nanoseconds, because that is how Go decodes them.
 //!
 //! etcd converts the file to JSON with sorted keys, and Go's decoder matches keys without regard to case. If
 //! two keys differ only in case, the one that sorts last therefore wins.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
 
 use net::gocompat::os_error;
 
+use super::dropped::{self, DroppedKey};
 use super::error::FileError;
 use super::help::nearest;
 use super::kind::ValueKind;
 use super::outcome::{DeferredLog, StartupError};
 use super::table::{self, Flag, Support};
-use super::values::FlagValues;
+use super::values::{FlagValues, IgnoredSetting};
 use super::yaml::{self, Mapping, Scalar, Value};
 use crate::telemetry::logging::Level;
+
+/// The maximum size of a file of settings. One that sets every flag, with its help as a comment, has about 20 KiB.
+const FILE_BYTES_MAX: usize = 1 << 20;
 
 /// The warning about a key that sets no flag.
 pub(crate) const UNKNOWN_KEY: &str = "ignoring unknown key in configuration file";
@@ -28,7 +34,7 @@ pub(crate) const UNKNOWN_KEY: &str = "ignoring unknown key in configuration file
 pub(crate) const FURTHER_DOCUMENTS: &str =
     "ignoring everything after the first YAML document in configuration file";
 
-/// The dotted path of each key in a nested section, and the flag that it sets.
+/// The dotted path of each key in a nested section, and the flag that it sets. etcd has no key `crl-file`.
 #[rustfmt::skip]
 const NESTED: &[(&str, &str)] = &[
     ("client-transport-security.cert-file", "cert-file"),
@@ -37,6 +43,7 @@ const NESTED: &[(&str, &str)] = &[
     ("client-transport-security.client-key-file", "client-key-file"),
     ("client-transport-security.client-cert-auth", "client-cert-auth"),
     ("client-transport-security.trusted-ca-file", "trusted-ca-file"),
+    ("client-transport-security.crl-file", "client-crl-file"),
     ("client-transport-security.auto-tls", "auto-tls"),
     ("client-transport-security.allowed-cn", "kontiki-client-cert-allowed-cn"),
     ("client-transport-security.allowed-hostname", "client-cert-allowed-hostname"),
@@ -46,6 +53,7 @@ const NESTED: &[(&str, &str)] = &[
     ("peer-transport-security.client-key-file", "peer-client-key-file"),
     ("peer-transport-security.client-cert-auth", "peer-client-cert-auth"),
     ("peer-transport-security.trusted-ca-file", "peer-trusted-ca-file"),
+    ("peer-transport-security.crl-file", "peer-crl-file"),
     ("peer-transport-security.auto-tls", "peer-auto-tls"),
     ("peer-transport-security.allowed-cn", "peer-cert-allowed-cn"),
     ("peer-transport-security.allowed-hostname", "peer-cert-allowed-hostname"),
@@ -68,15 +76,24 @@ const NESTED: &[(&str, &str)] = &[
 ];
 
 /// Flags that have no key in etcd's configuration file. As in etcd, keys with these names are ignored.
-const NOT_IN_FILES: &[&str] = &[
-    "config-file",
-    "version",
-    "raft-read-timeout",
-    "raft-write-timeout",
-    "client-crl-file",
-    "peer-crl-file",
-    "discovery-fallback",
-];
+const NOT_IN_FILES: &[&str] =
+    &["config-file", "version", "raft-read-timeout", "raft-write-timeout", "discovery-fallback"];
+
+/// Returns the contents of a configuration file or an environment file. The file may be a pipe.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, or is larger than 1 MiB.
+pub fn read_settings_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > FILE_BYTES_MAX {
+        let reason =
+            format!("the file is larger than the limit of {} MiB for settings", FILE_BYTES_MAX >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason));
+    }
+    Ok(bytes)
+}
 
 /// Reads the configuration file at `path`. Flags that it does not mention keep their defaults.
 pub(super) fn read(
@@ -85,7 +102,8 @@ pub(super) fn read(
 ) -> Result<FlagValues, StartupError> {
     let fail = |error: String| StartupError::verify(Vec::new(), error);
     let bytes = read_file(&path).map_err(|error| {
-        let verb = if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" };
+        let is_open = matches!(error.kind(), io::ErrorKind::IsADirectory | io::ErrorKind::FileTooLarge);
+        let verb = if is_open { "read" } else { "open" };
         fail(format!("{verb} {path}: {}", os_error::message(&error)))
     })?;
     let mut values = parse(&bytes).map_err(|error| fail(error.to_string()))?;
@@ -98,20 +116,59 @@ pub(super) fn read(
 
 fn parse(bytes: &[u8]) -> Result<FlagValues, FileError> {
     let mut values = FlagValues::default();
+    let mut dropped_keys = Vec::new();
     let document = yaml::parse(bytes)?;
     match &document.root {
         Value::Null => {}
-        Value::Mapping(top) => apply(top, "", &mut values)?,
+        Value::Mapping(top) => apply(top, "", &mut values, &mut dropped_keys)?,
         _ => return Err(FileError::NotAMapping("the file".to_owned())),
     }
     if document.has_more {
         values.deferred_logs.push(DeferredLog::new(Level::Warn, FURTHER_DOCUMENTS));
     }
+    for (name, section) in &document.replaced_sections {
+        dropped::collect(
+            name,
+            section,
+            " in a section that a second one of that name replaces",
+            &mut dropped_keys,
+        );
+    }
+    for root in &document.further_roots {
+        dropped::collect("", root, " after the first YAML document", &mut dropped_keys);
+    }
+    let protections: Vec<_> =
+        dropped_keys.iter().filter(|key| key.adds_protection(&values)).map(advice).collect();
+    if !protections.is_empty() {
+        return Err(FileError::DroppedProtections(protections));
+    }
+    let ignored =
+        |key: DroppedKey| IgnoredSetting { flag: key.flag.name, origin: key.origin, text: key.text };
+    // A protection that has come this far is in effect, although one key for it is dropped.
+    values.ignored = dropped_keys.into_iter().filter(|key| !key.is_protection()).map(ignored).collect();
     Ok(values)
 }
 
+/// Says where the setting of a dropped key belongs.
+fn advice(dropped: &DroppedKey) -> String {
+    format!("instead of {}, set {}", dropped.origin, place_in_file(dropped.flag.name))
+}
+
+/// Returns the key that sets the flag `name` and its section, for a message.
+pub(crate) fn place_in_file(name: &str) -> String {
+    match NESTED.iter().find(|(_, flag)| *flag == name).and_then(|(path, _)| path.rsplit_once('.')) {
+        Some((section, key)) => format!("{key} in the section {section}"),
+        None => format!("{name} at the top level"),
+    }
+}
+
 /// Sets the flags of `section`. `prefix` is its dotted path with a final dot, and is empty at the top level.
-fn apply(section: &Mapping, prefix: &str, values: &mut FlagValues) -> Result<(), FileError> {
+fn apply(
+    section: &Mapping,
+    prefix: &str,
+    values: &mut FlagValues,
+    dropped_keys: &mut Vec<DroppedKey>,
+) -> Result<(), FileError> {
     for (key, value) in section {
         let path = format!("{prefix}{}", key.to_ascii_lowercase());
         let inner_prefix = format!("{path}.");
@@ -122,7 +179,7 @@ fn apply(section: &Mapping, prefix: &str, values: &mut FlagValues) -> Result<(),
         } else if is_simple && NESTED.iter().any(|(known, _)| known.starts_with(&inner_prefix)) {
             match value {
                 Value::Null => {}
-                Value::Mapping(inner) => apply(inner, &inner_prefix, values)?,
+                Value::Mapping(inner) => apply(inner, &inner_prefix, values, dropped_keys)?,
                 _ => return Err(FileError::NotAMapping(path)),
             }
         } else {
@@ -132,6 +189,7 @@ fn apply(section: &Mapping, prefix: &str, values: &mut FlagValues) -> Result<(),
                 warning = warning.with("did-you-mean", suggestion);
             }
             values.deferred_logs.push(warning);
+            dropped::collect(&format!("{prefix}{key}"), value, "", dropped_keys);
         }
     }
     Ok(())
@@ -283,6 +341,8 @@ mod tests {
             ("listen-client-urls: http://b:1,http://a:1", "listen-client-urls", "http://b:1,http://a:1"),
             ("client-transport-security: {cert-file: c, client-cert-auth: true}", "client-cert-auth", "true"),
             ("client-transport-security: {allowed-cn: [a]}", "kontiki-client-cert-allowed-cn", "a"),
+            ("client-transport-security: {crl-file: c}", "client-crl-file", "c"),
+            ("peer-transport-security: {crl-file: c}", "peer-crl-file", "c"),
             ("peer-transport-security: {cert-file: c}", "peer-cert-file", "c"),
             ("peer-transport-security: {allowed-cn: [a, b]}", "peer-cert-allowed-cn", "a,b"),
             ("discovery-config: {token: t}", "discovery-token", "t"),
@@ -357,7 +417,7 @@ mod tests {
             ("peer-cert-file: c", &["peer-cert-file", "peer-transport-security.cert-file"]),
             ("peer-transport-securty: {}", &["peer-transport-securty", "peer-transport-security"]),
             ("socket-options: {reuse-prot: on}", &["socket-options.reuse-prot", "socket-options.reuse-port"]),
-            ("client-crl-file: c", &["client-crl-file"]),
+            ("raft-read-timeout: 1", &["raft-read-timeout"]),
         ] {
             let logs = parse(yaml.as_bytes()).unwrap().deferred_logs;
             let fields: Vec<_> =
@@ -367,6 +427,80 @@ mod tests {
         assert!(
             parse(b"name: a\n---\nname: b").unwrap().deferred_logs[0].msg.contains("first YAML document")
         );
+    }
+
+    #[test]
+    fn dropped_key_that_would_add_protection_is_an_error_that_names_its_place() {
+        let client = |key: &str| format!("{key} in the section client-transport-security");
+        let peer = |key: &str| format!("{key} in the section peer-transport-security");
+        let top = |key: &str| format!("{key} at the top level");
+        for (yaml, place) in [
+            ("trusted-ca-file: a", client("trusted-ca-file")),
+            ("client-cert-auth: yes", client("client-cert-auth")),
+            ("client-cert-auth: 'true'", client("client-cert-auth")),
+            ("client-crl-file: a", client("crl-file")),
+            ("client-cert-allowed-hostname: [a]", client("allowed-hostname")),
+            ("kontiki-client-cert-allowed-cn: a", client("allowed-cn")),
+            ("peer-trusted-ca-file: a", peer("trusted-ca-file")),
+            ("peer-client-cert-auth: true", peer("client-cert-auth")),
+            ("peer-crl-file: a", peer("crl-file")),
+            ("peer-cert-allowed-cn: [a, b]", peer("allowed-cn")),
+            ("peer-cert-allowed-hostname: a", peer("allowed-hostname")),
+            ("discovery-cacert: a", "cacert in the section discovery-config.client.secure".to_owned()),
+            // Other spellings.
+            ("ETCD_TRUSTED_CA_FILE: a", client("trusted-ca-file")),
+            ("clientCertAuth: true", client("client-cert-auth")),
+            ("peer-transport-security.trusted-ca-file: a", peer("trusted-ca-file")),
+            ("client-transport-security: {trusted-ca-flie: a}", client("trusted-ca-file")),
+            ("client-transport-security: {client-crl-file: a}", client("crl-file")),
+            ("peer-transport-security: {ca-file: a}", peer("trusted-ca-file")),
+            ("peer-transport-security: {peer-client-cert-auth: true}", peer("client-cert-auth")),
+            ("host-whitelsit: a", top("host-whitelist")),
+            // Other sections.
+            ("peer-transport-securty: {allowed-cn: [a]}", peer("allowed-cn")),
+            ("etcd: {tls: {trusted-ca-file: a}}", client("trusted-ca-file")),
+            ("client-transport-security: {tls-min-version: TLS1.3}", top("tls-min-version")),
+            ("client-transport-security: {cipher-suites: [a]}", top("cipher-suites")),
+            ("peer-transport-security: {crl-file: a}\npeer-transport-security: {}", peer("crl-file")),
+            ("name: a\n---\n---\npeer-transport-security: {crl-file: a}", peer("crl-file")),
+            // The protection is there only for the other port, or with another value.
+            ("peer-transport-security: {trusted-ca-file: a}\ntrusted-ca-file: a", client("trusted-ca-file")),
+            ("client-transport-security: {crl-file: a}\nclient-crl-file: b", client("crl-file")),
+        ] {
+            let error = read_yaml(yaml).expect_err(yaml);
+            assert!(error.ends_with(&format!(", set {place}")), "{yaml}: {error}");
+        }
+        let error = read_yaml("trusted-ca-file: a\npeer-crl-file: b").unwrap_err();
+        assert!(error.contains("\"trusted-ca-file\"") && error.contains("\"peer-crl-file\""), "{error}");
+    }
+
+    #[test]
+    fn dropped_key_that_adds_no_protection_is_accepted() {
+        for yaml in [
+            "client-cert-auth: false\ntrusted-ca-file: ''\npeer-crl-file:\npeer-cert-allowed-cn: []",
+            "client-transport-security: {tls-min-version: TLS1.2, cors: '*'}",
+            "cert-file: a\ncrt-file: a\ncores: 4\nports: 1\npeer-skip-client-san-verification: true",
+            "client-transport-security: {trusted-ca-file: a}\ntrusted-ca-file: a\nclient-cert-auth: true",
+            "tls: &tls {trusted-ca-file: a, allowed-cn: [a, b]}\npeer-transport-security: *tls",
+            "a: &a {peer-transport-security: {crl-file: a}}\n<<: *a",
+            "<<: {peer-transport-security: {crl-file: a}}\npeer-transport-security: {crl-file: b}",
+        ] {
+            assert_eq!(read_yaml(yaml).err(), None, "{yaml}");
+        }
+    }
+
+    #[test]
+    fn size_of_a_file_is_limited() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let load = |path: &str| read(path.to_owned(), &|path| read_settings_file(path));
+        let path = file.path().to_str().unwrap();
+        std::fs::write(path, "#".repeat(FILE_BYTES_MAX)).unwrap();
+        assert!(load(path).is_ok());
+        std::fs::write(path, "#".repeat(FILE_BYTES_MAX + 1)).unwrap();
+        for path in [path, "/dev/zero"] {
+            let expected = format!("read {path}: the file is larger than the limit of 1 MiB for settings");
+            assert_eq!(load(path).unwrap_err().error(), expected);
+        }
     }
 
     /// The expected messages were recorded from etcd 3.6.16.

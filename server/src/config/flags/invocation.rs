@@ -4,7 +4,7 @@ use std::io;
 
 use super::error::UsageError;
 use super::outcome::{EarlyExit, StartupError};
-use super::values::FlagValues;
+use super::values::{FlagValues, IgnoredSetting};
 use super::{args, environment, file, help, table};
 use crate::version::{self, EtcdVersion};
 
@@ -16,7 +16,8 @@ pub struct Invocation<'a> {
     pub args: &'a [String],
     /// The environment variables, as `(name, value)` pairs.
     pub env: &'a [(String, String)],
-    /// A function that reads a whole file. It is called only for the configuration file.
+    /// A function such as [`read_settings_file`](super::read_settings_file). It is called only for the configuration
+    /// file.
     pub read_file: &'a dyn Fn(&str) -> io::Result<Vec<u8>>,
 }
 
@@ -64,12 +65,32 @@ pub fn read(invocation: &Invocation<'_>) -> Outcome {
     };
     let result = match path.as_str() {
         "" => environment::apply(invocation.env, &mut values).map(|()| values),
-        _ => file::read(path, invocation.read_file),
+        _ => file::read(path, invocation.read_file).map(|mut from_file| {
+            from_file.ignored.extend(replaced_settings(&values, invocation.env));
+            from_file
+        }),
     };
     match result {
         Ok(values) => Outcome::Serve(values),
         Err(failure) => Outcome::Failed(failure),
     }
+}
+
+/// Returns the flags of `command_line` and the variables in `env`, all of which a configuration file replaces.
+fn replaced_settings(command_line: &FlagValues, env: &[(String, String)]) -> Vec<IgnoredSetting> {
+    let mut settings = Vec::new();
+    for flag in table::all_flags().map(|flag| flag.name) {
+        let mut add =
+            |origin, text: &str| settings.push(IgnoredSetting { flag, origin, text: text.to_owned() });
+        if command_line.is_set(flag) {
+            add(format!("the flag --{flag}"), command_line.text(flag));
+        }
+        let variable = table::env_var_name(flag);
+        if let Some(text) = environment::value(env, &variable) {
+            add(format!("the variable {variable}"), text);
+        }
+    }
+    settings
 }
 
 /// Returns the etcd version that `--version` prints. As in etcd, no error in the environment or in the

@@ -7,13 +7,14 @@
 //! The precedence rules are etcd's (`etcdmain/config.go`, `pkg/flags`). A configuration file, named by
 //! `--config-file` or `ETCD_CONFIG_FILE`, replaces all other flags and variables. Otherwise a variable
 //! supplies the value of a flag that is not on the command line. Setting both a flag and its variable is an
-//! error.
+//! error. The settings that a file replaces or drops are recorded, because some of them must not be lost silently.
 //!
 //! The parser is written by hand because it must accept Go's flag syntax and reproduce Go's error messages.
 //! It does no I/O: the arguments, the environment and a file reader are passed in as an [`Invocation`], and
 //! text to print or log is returned.
 
 mod args;
+mod dropped;
 mod environment;
 mod error;
 mod file;
@@ -28,7 +29,8 @@ mod table;
 mod values;
 mod yaml;
 
-pub(crate) use file::{FURTHER_DOCUMENTS, UNKNOWN_KEY};
+pub use file::read_settings_file;
+pub(crate) use file::{FURTHER_DOCUMENTS, UNKNOWN_KEY, place_in_file};
 pub use gates::{GATES, Gate, Stage, enabled as gate_enabled};
 pub use help::help_text;
 pub use invocation::{Invocation, Outcome, read};
@@ -36,7 +38,7 @@ pub use kind::ValueKind;
 pub use outcome::{DeferredLog, EarlyExit, LogField, StartupError};
 pub use secrets::{public_args, redact_args, redact_flags};
 pub use table::{Flag, SECTIONS, Support, all_flags, env_var_name};
-pub use values::FlagValues;
+pub use values::{FlagValues, IgnoredSetting};
 
 #[cfg(test)]
 mod tests {

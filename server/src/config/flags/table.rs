@@ -262,7 +262,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("client-key-file", Text, "", Supported,
             "Path of the private key for --client-cert-file."),
         define("client-crl-file", Text, "", Supported,
-            "Path of the revocation list for client certificates, in DER or PEM format."),
+            "Path of the revocation list for client certificates, in DER or PEM format. In a configuration \
+             file, use the key crl-file under client-transport-security."),
         define("client-cert-allowed-hostname", List, "", Supported,
             "Comma-separated host names. A client certificate must be valid for one of them."),
         define("trusted-ca-file", Text, "", Supported,
@@ -286,7 +287,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Path of the CA certificates that verify other members. Setting this flag makes certificates \
              mandatory for connecting members."),
         define("peer-crl-file", Text, "", Supported,
-            "Path of the revocation list for the certificates of other members, in DER or PEM format."),
+            "Path of the revocation list for the certificates of other members, in DER or PEM format. In a \
+             configuration file, use the key crl-file under peer-transport-security."),
         define("peer-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. Another member's certificate must have one of them."),
         define("peer-cert-allowed-hostname", List, "", Supported,
@@ -466,7 +468,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
     ("Other", &[
         define("config-file", Text, "", Supported,
             "Path of a YAML or JSON configuration file. If it is set, all other flags and environment \
-             variables are ignored."),
+             variables are ignored, but --initial-cluster-state=existing still forbids founding a cluster."),
         define("version", Bool, "false", Supported,
             "Print the version and exit."),
     ]),

@@ -24,8 +24,28 @@ pub struct FlagValues {
     set: BTreeMap<&'static str, String>,
     /// The path of the configuration file, if the values came from one.
     pub config_file: Option<String>,
+    /// The settings that were given but do not apply, because of the configuration file.
+    pub ignored: Vec<IgnoredSetting>,
     /// Log messages about where the values came from.
     pub deferred_logs: Vec<DeferredLog>,
+}
+
+/// A flag or variable that a configuration file replaces, or a key that the file drops.
+#[derive(Clone, Debug)]
+pub struct IgnoredSetting {
+    /// The name of the flag that it would set.
+    pub flag: &'static str,
+    /// The setting for a message, such as `the variable ETCD_NAME`.
+    pub origin: String,
+    /// The value, which has not been validated.
+    pub text: String,
+}
+
+impl IgnoredSetting {
+    /// Returns true if the value is empty, or is the boolean `false`.
+    pub fn is_off(&self) -> bool {
+        self.text.is_empty() || strconv::parse_bool(&self.text) == Some(false)
+    }
 }
 
 impl FlagValues {

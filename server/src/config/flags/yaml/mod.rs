@@ -7,7 +7,7 @@
 
 mod events;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use events::{Event, Parser};
@@ -17,8 +17,12 @@ use super::strconv;
 /// Maximum nesting of collections, with aliases expanded. The deepest setting is at level four.
 const DEPTH_MAX: usize = 64;
 
-/// Maximum size of all the copies that anchors and aliases cause.
-const COPIED_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of keys and values in a file, including the copies that anchors and aliases cause. A file that
+/// sets every flag has about 300. The limit is on their number because a mapping of three bytes takes about 1 KiB.
+const VALUES_MAX: usize = 10_000;
+
+/// Maximum size of the text in the copies that anchors and aliases cause.
+const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// The prefix that `!!` stands for in a tag.
 const CORE_TAG_PREFIX: &str = "tag:yaml.org,2002:";
@@ -65,29 +69,54 @@ pub(super) enum YamlError {
     TooDeep(u64),
     #[error("line {0}: anchors and aliases expand to more than {COPIED_BYTES_MAX} bytes")]
     TooLarge(u64),
+    #[error("line {0}: the file has more than {VALUES_MAX} keys and values, with aliases expanded")]
+    TooManyValues(u64),
 }
 
-/// The first document of a file. etcd reads no other.
+/// The first document of a file, which is the only one that etcd reads, and the parts of the file that it drops.
 pub(super) struct Document {
     pub root: Value,
     /// Whether anything follows the document, apart from comments and empty documents.
     pub has_more: bool,
+    /// The mappings in the root that a later entry with the same key has replaced.
+    pub replaced_sections: Vec<(String, Value)>,
+    /// The roots of the further documents, up to the first that is invalid.
+    pub further_roots: Vec<Value>,
 }
 
 /// Parses the first document in `bytes`. The root of an empty file is null.
 pub(super) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
-    let mut loader = Loader { parser: Parser::new(bytes), anchors: BTreeMap::new(), copied_bytes: 0 };
+    let mut loader = Loader {
+        parser: Parser::new(bytes),
+        anchors: BTreeMap::new(),
+        usage: Usage::default(),
+        replaced_sections: Vec::new(),
+    };
     let root = loader.next_value(0)?.unwrap_or(Value::Null);
     // Reading the end of the document reports text that does not belong to the root.
     loader.parser.next_event()?;
-    let has_more = !matches!(loader.next_value(0), Ok(None | Some(Value::Null)));
-    Ok(Document { root, has_more })
+    let replaced_sections = std::mem::take(&mut loader.replaced_sections);
+    let mut further_roots = Vec::new();
+    let is_rest_valid = loop {
+        match loader.next_value(0) {
+            Ok(Some(Value::Null)) => {}
+            Ok(Some(root)) => further_roots.push(root),
+            end => break end.is_ok(),
+        }
+    };
+    Ok(Document {
+        root,
+        has_more: !is_rest_valid || !further_roots.is_empty(),
+        replaced_sections,
+        further_roots,
+    })
 }
 
 struct Loader<'input> {
     parser: Parser<'input>,
     anchors: BTreeMap<String, Value>,
-    copied_bytes: usize,
+    usage: Usage,
+    replaced_sections: Vec<(String, Value)>,
 }
 
 impl Loader<'_> {
@@ -110,7 +139,7 @@ impl Loader<'_> {
             _ if depth > DEPTH_MAX => return Err(YamlError::TooDeep(line)),
             Event::Alias(name) => {
                 let value = self.anchors.get(&name).ok_or(YamlError::UnknownAnchor(line))?;
-                count_copy(value, depth, &mut self.copied_bytes, line)?;
+                self.usage.count_copy(value, depth, line)?;
                 (None, value.clone())
             }
             Event::Scalar { anchor, tag, text, is_plain } => {
@@ -122,8 +151,9 @@ impl Loader<'_> {
             }
             Event::MappingStart { anchor } => (anchor, Value::Mapping(self.mapping(depth + 1)?)),
         };
+        self.usage.count_value(line)?;
         if let Some(name) = anchor {
-            count_copy(&value, depth, &mut self.copied_bytes, line)?;
+            self.usage.count_copy(&value, depth, line)?;
             self.anchors.insert(name, value.clone());
         }
         Ok(Some(value))
@@ -131,6 +161,8 @@ impl Loader<'_> {
 
     fn mapping(&mut self, depth: usize) -> Result<Mapping, YamlError> {
         let mut mapping = Mapping::new();
+        // Replacing what a merge has brought in is the purpose of a merge, and no mistake.
+        let mut merged_keys = BTreeSet::new();
         while let Some(key) = self.next_value(depth)? {
             let line = self.parser.line;
             match (key, self.next_value(depth)?.unwrap_or(Value::Null)) {
@@ -141,10 +173,19 @@ impl Loader<'_> {
                         let Value::Mapping(source) = source else {
                             return Err(YamlError::InvalidMerge(line));
                         };
+                        merged_keys.extend(source.keys().cloned());
                         mapping.extend(source);
                     }
                 }
-                (Value::Scalar(_, key), value) => drop(mapping.insert(key, value)),
+                (Value::Scalar(_, key), value) => {
+                    let was_merged = merged_keys.remove(&key);
+                    if let Some(section @ Value::Mapping(_)) = mapping.insert(key.clone(), value)
+                        && depth == 1
+                        && !was_merged
+                    {
+                        self.replaced_sections.push((key, section));
+                    }
+                }
                 _ => return Err(YamlError::InvalidKey(line)),
             }
         }
@@ -152,24 +193,39 @@ impl Loader<'_> {
     }
 }
 
-/// Adds the size of `value` to `copied_bytes`, and checks the limits for a copy of it at `depth`.
-fn count_copy(value: &Value, depth: usize, copied_bytes: &mut usize, line: u64) -> Result<(), YamlError> {
-    *copied_bytes += size_of::<Value>();
-    match value {
-        _ if depth > DEPTH_MAX => return Err(YamlError::TooDeep(line)),
-        Value::Null => {}
-        Value::Scalar(_, text) => *copied_bytes += text.len(),
-        Value::Sequence(items) => {
-            items.iter().try_for_each(|item| count_copy(item, depth + 1, copied_bytes, line))?;
-        }
-        Value::Mapping(mapping) => {
-            for (key, item) in mapping {
-                *copied_bytes += key.len();
-                count_copy(item, depth + 1, copied_bytes, line)?;
+/// What a file has used of the limits that bound its memory.
+#[derive(Default)]
+struct Usage {
+    values: usize,
+    copied_bytes: usize,
+}
+
+impl Usage {
+    fn count_value(&mut self, line: u64) -> Result<(), YamlError> {
+        self.values += 1;
+        if self.values > VALUES_MAX { Err(YamlError::TooManyValues(line)) } else { Ok(()) }
+    }
+
+    /// Counts a copy of `value`, and checks the limits for placing it at `depth`.
+    fn count_copy(&mut self, value: &Value, depth: usize, line: u64) -> Result<(), YamlError> {
+        self.count_value(line)?;
+        match value {
+            _ if depth > DEPTH_MAX => return Err(YamlError::TooDeep(line)),
+            Value::Null => {}
+            Value::Scalar(_, text) => self.copied_bytes += text.len(),
+            Value::Sequence(items) => {
+                items.iter().try_for_each(|item| self.count_copy(item, depth + 1, line))?
+            }
+            Value::Mapping(mapping) => {
+                for (key, item) in mapping {
+                    self.copied_bytes += key.len();
+                    self.count_value(line)?;
+                    self.count_copy(item, depth + 1, line)?;
+                }
             }
         }
+        if self.copied_bytes > COPIED_BYTES_MAX { Err(YamlError::TooLarge(line)) } else { Ok(()) }
     }
-    if *copied_bytes > COPIED_BYTES_MAX { Err(YamlError::TooLarge(line)) } else { Ok(()) }
 }
 
 /// Returns the value of a scalar, or `None` if `text` is not valid for `tag`.
@@ -241,12 +297,19 @@ mod tests {
 
     #[test]
     fn size_of_copies_is_limited() {
-        let value = Value::Sequence(vec![Value::Scalar(Scalar::String, "x".repeat(1000))]);
-        assert!(count_copy(&value, 0, &mut (COPIED_BYTES_MAX - 2000), 1).is_ok());
-        assert!(matches!(
-            count_copy(&value, 0, &mut (COPIED_BYTES_MAX - 1000), 1),
-            Err(YamlError::TooLarge(1))
-        ));
+        let text = "x".repeat(COPIED_BYTES_MAX / 16);
+        let copies = |count: usize| format!("a: &a {text}\nb: [{}]", "*a,".repeat(count - 1));
+        assert!(parse(copies(16).as_bytes()).is_ok());
+        assert!(matches!(parse(copies(17).as_bytes()), Err(YamlError::TooLarge(2))));
+    }
+
+    #[test]
+    fn number_of_values_is_limited_with_and_without_aliases() {
+        let list = |item: &str, count: usize| format!("[{}]", format!("{item},").repeat(count));
+        assert!(parse(list("a", VALUES_MAX - 1).as_bytes()).is_ok());
+        assert!(matches!(parse(list("a", VALUES_MAX).as_bytes()), Err(YamlError::TooManyValues(1))));
+        let aliased = format!("a: &a {}\nb: {}", list("a", 100), list("*a", VALUES_MAX / 100));
+        assert!(matches!(parse(aliased.as_bytes()), Err(YamlError::TooManyValues(2))));
     }
 
     proptest! {
