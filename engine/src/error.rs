@@ -107,6 +107,9 @@ api_errors! {
     Repairing, Unavailable, "etcdserver: member is repairing its data from its peers; use another member";
     /// The member was imported from etcd and has not verified its data yet. etcd has no such error.
     Switching, Unavailable, "etcdserver: member is being switched from etcd; use another member";
+    /// A member has the data of an earlier founding, so this one may be an accident. The service layer appends the advice.
+    /// etcd has no such error.
+    Disputed, Unavailable, "etcdserver: cluster serves no keys, because it may have started without its data";
     /// The member has not caught up with its cluster since its process started. etcd has no such error.
     Starting, Unavailable, "etcdserver: member has not caught up since it started; use another member";
     /// The member is stuck and sends its clients to the others. The service layer appends the cause. etcd has no

@@ -36,6 +36,8 @@ pub struct StatusReport {
     pub members: Vec<MemberReport>,
     /// The reason why this member sends its clients to the other members, if it does.
     pub shedding: Option<StuckReport>,
+    /// The advice for the operator, if the cluster serves no keys because a member has the data of an earlier founding.
+    pub dispute: Option<String>,
     /// Whether this member serves no keys yet, because it has not caught up since it started.
     pub is_starting: bool,
     /// The data that this member has lost, until another member has supplied it.

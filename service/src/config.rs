@@ -1,32 +1,15 @@
 //! The settings of a [`Dispatcher`](crate::Dispatcher), which its components and the handlers read.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+pub use engine::replica::WallClock;
 use engine::watch::WatchConfig;
 use net::grpc;
 
 use crate::jwt::Jwt;
 use crate::limits::memory::ClientMemory;
 use crate::version::EtcdVersion;
-
-/// A reading of the wall clock, paired with the monotonic time at which it was taken.
-///
-/// The dispatcher needs Unix time to derive the IDs of new members and to sign and check JWTs.
-#[derive(Clone, Copy, Debug)]
-pub struct WallClock {
-    /// Monotonic time of the reading.
-    pub at: Instant,
-    /// Seconds since the Unix epoch at that time.
-    pub unix_seconds: u64,
-}
-
-impl WallClock {
-    /// Returns the Unix time at `now`, assuming that the system clock has not been set since the reading.
-    pub(crate) fn unix_seconds(&self, now: Instant) -> u64 {
-        self.unix_seconds + now.saturating_duration_since(self.at).as_secs()
-    }
-}
 
 /// Settings of a [`Dispatcher`](crate::Dispatcher).
 #[derive(Clone, Debug)]

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use engine::error::ApiError;
-use engine::replica::StuckCause;
+use engine::replica::{StuckCause, dispute_advice};
+use engine::types::MemberId;
 use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
@@ -37,8 +38,15 @@ impl RpcError {
         RpcError { message: format!("{error} ({cause})").into(), ..error.into() }
     }
 
-    /// Returns the error of the engine that a status `message` stands for, if there is one. The reason why a
-    /// member is stuck may follow its text.
+    /// Returns [`ApiError::Disputed`] with the advice about `claimant` appended in parentheses.
+    #[cold]
+    pub fn disputed(claimant: MemberId) -> RpcError {
+        let error = ApiError::Disputed;
+        RpcError { message: format!("{error} ({})", dispute_advice(claimant)).into(), ..error.into() }
+    }
+
+    /// Returns the error of the engine that a status `message` stands for, if there is one. Details in
+    /// parentheses may follow its text.
     pub fn parse(message: &str) -> Option<ApiError> {
         let text = message.split_once(" (").map_or(message, |(text, _)| text);
         ApiError::ALL.iter().copied().find(|error| error.text() == text)

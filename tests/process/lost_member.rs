@@ -254,7 +254,7 @@ fn snapshot_that_does_not_fit_is_reported_and_arrives_when_space_is_freed() -> R
     expect_repair(&mut cluster, 2, "a")
 }
 
-/// Bootstraps two of three members again while the third is down, and then starts the third.
+/// Bootstraps all members again, and then gives one its old data directory back.
 #[test]
 fn stale_member_does_not_stop_or_join_a_new_cluster() -> Result<()> {
     let binary = &subject::kontiki()?;
@@ -263,9 +263,12 @@ fn stale_member_does_not_stop_or_join_a_new_cluster() -> Result<()> {
     let clients = cluster.clients();
     put(clients[2], "old")?;
     cluster.stop(2)?;
+    let stale = move_away(&mut cluster, 2)?;
     (0..2).try_for_each(|index| wipe(&mut cluster, index))?;
-    (0..2).try_for_each(|index| cluster.launch(index))?;
-    (0..2).try_for_each(|index| cluster.wait_ready(index))?;
+    (0..3).try_for_each(|index| cluster.launch(index))?;
+    (0..3).try_for_each(|index| cluster.wait_ready(index))?;
+    cluster.stop(2)?;
+    put_back(&mut cluster, 2, &stale)?;
     cluster.launch(2)?;
     (0..3).for_each(|index| assert_logs(&mut cluster, index, OTHER_FOUNDING));
     put(clients[0], "new")?;
@@ -303,6 +306,13 @@ pub(crate) fn move_away(cluster: &mut Cluster, index: usize) -> Result<PathBuf> 
     let [data, kept] = ["data", "kept"].map(|name| cluster.members()[index].dir().join(name));
     std::fs::rename(data, &kept)?;
     Ok(kept)
+}
+
+/// Replaces the data directory of a stopped member with the one that [`move_away`] has returned as `kept`.
+pub(crate) fn put_back(cluster: &mut Cluster, index: usize, kept: &Path) -> Result<()> {
+    let data = cluster.members()[index].dir().join("data");
+    std::fs::remove_dir_all(&data)?;
+    Ok(std::fs::rename(kept, data)?)
 }
 
 /// Checks that a server which is restored from an export of the data directory `kept` has `key`.

@@ -360,6 +360,7 @@ fn simulator_checks() -> Vec<Check> {
         ("liveness", &["--liveness", "0..5000"]),
         ("operator", &["--operator", "0..20000"]),
         ("old-copies", &["--old-copies", "0..5000"]),
+        ("empty-majority", &["--empty-majority", "0..3000"]),
         ("new-seeds", &["--new-seeds"]),
         ("seeded-bugs", &["--bugs"]),
         // `long_runs` has the first seeds of a single member and of a cluster.

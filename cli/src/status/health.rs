@@ -16,6 +16,13 @@ use crate::output::{counted, printable};
 /// The entries in the `errors` of a status that are reported in other words.
 const KNOWN_ERRORS: [ApiError; 3] = [ApiError::NoLeader, ApiError::Switching, ApiError::Repairing];
 
+/// Describes an entry in the `errors` of a status, if it says that the founding is disputed. All members have that entry.
+fn describe_dispute(text: &str) -> Option<String> {
+    let advice = text.strip_prefix(ApiError::Disputed.text())?.strip_prefix(" (")?.strip_suffix(')')?;
+    let advice = printable(advice.as_bytes()).replace(". ", ".\n");
+    Some(format!("The cluster serves no keys, because it may have started without its data.\n{advice}."))
+}
+
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Alarm {
@@ -291,6 +298,8 @@ impl Survey {
     /// Returns the problems that concern the cluster as a whole.
     fn cluster_problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.fall.as_ref().map(RevisionFall::describe));
+        let errors = self.members.iter().flat_map(|report| &report.status).flat_map(|status| &status.errors);
+        problems.extend(errors.filter_map(|text| describe_dispute(text)).take(1));
         let voters @ Voters { total, responding, working } = self.voters();
         let needed = format!("A quorum needs {} of the {total} voting members", voters.quorum());
         if self.lacks_member_list {
@@ -358,7 +367,10 @@ impl Survey {
                         let advice = Alarm { member_id: 0, kind: "NOSPACE".into() }.advice();
                         problems.push(format!("Member {name} is above its quota.{advice}"));
                     }
-                    let is_known = |text: &str| KNOWN_ERRORS.iter().any(|error| error.text() == text);
+                    let is_known = |text: &str| {
+                        KNOWN_ERRORS.iter().any(|error| error.text() == text)
+                            || describe_dispute(text).is_some()
+                    };
                     let others =
                         status.errors.iter().filter(|text| !is_known(text) && Alarm::parse(text).is_none());
                     problems.extend(

@@ -11,14 +11,20 @@
 //!       5     8  founding identifier, or 0
 //!      13     8  for origin 2, the index of the entry that settled the identifier; for origin 3, the identifier
 //!                of the founding that was replaced; otherwise 0
+//!      21     8  the time of the bootstrap, in seconds since the Unix epoch, or 0
+//!      29     8  the ID of the claimant, or 0
 //! ```
 //! Integers are little endian. Every release must be able to decode this, because it is how a release learns
 //! that it is too old. Later versions may append fields, and the decoder ignores them.
+//!
+//! The last two fields are left out if both are zero. A member that does not know them drops them, so they must never
+//! affect how an entry is applied.
 
 use std::fmt;
 use std::num::NonZeroU64;
 
 use bytes::{Buf, BufMut};
+use raft::MemberId;
 use storage::disk::FileName;
 
 use super::version::ClusterVersion;
@@ -132,6 +138,11 @@ pub struct ClusterAttributes {
     pub version: ClusterVersion,
     /// The founding, or `None` until the entry in which the first leader records it has been applied.
     pub founding: Option<Founding>,
+    /// The time of a founding by [`Origin::Bootstrap`], in seconds since the Unix epoch, by the clock of the first leader.
+    pub bootstrapped_at: Option<u64>,
+    /// The initial member that has disputed the founding with the data of an earlier one. It counts only for as long as
+    /// it is a member and has not registered.
+    pub claimant: Option<MemberId>,
 }
 
 impl ClusterAttributes {
@@ -141,7 +152,7 @@ impl ClusterAttributes {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let ClusterAttributes { version, founding } = self;
+        let ClusterAttributes { version, founding, bootstrapped_at, claimant } = self;
         let (origin, detail) = match founding.map(|Founding { id: _, origin }| origin) {
             None => (NO_FOUNDING, 0),
             Some(Origin::Bootstrap) => (BOOTSTRAP, 0),
@@ -152,6 +163,10 @@ impl ClusterAttributes {
         out.put_u8(origin);
         out.put_u64_le(FoundingId::encode(self.founding_id()));
         out.put_u64_le(detail);
+        if bootstrapped_at.is_some() || claimant.is_some() {
+            out.put_u64_le(bootstrapped_at.unwrap_or(0));
+            out.put_u64_le(claimant.map_or(0, |claimant| claimant.0));
+        }
     }
 
     /// Decodes the output of [`ClusterAttributes::encode`]. Returns `None` if it is malformed.
@@ -169,7 +184,15 @@ impl ClusterAttributes {
             }
             _ => return None,
         };
-        (version >= ClusterVersion::INITIAL).then_some(ClusterAttributes { version, founding })
+        let mut optional = || bytes.try_get_u64_le().ok().filter(|number| *number != 0);
+        let bootstrapped_at = optional();
+        let claimant = optional().map(MemberId);
+        (version >= ClusterVersion::INITIAL).then_some(ClusterAttributes {
+            version,
+            founding,
+            bootstrapped_at,
+            claimant,
+        })
     }
 }
 
@@ -190,11 +213,20 @@ mod tests {
     fn encoding_is_stable_and_later_fields_are_ignored() {
         let origin = Origin::Forced { replaced: Some(FoundingId::new(5)) };
         let founding = Some(Founding { id: FoundingId::new(7), origin });
-        let (attributes, mut bytes) =
-            (ClusterAttributes { version: ClusterVersion(2), founding }, Vec::new());
+        let (attributes, mut bytes) = (
+            ClusterAttributes { version: ClusterVersion(2), founding, ..ClusterAttributes::default() },
+            Vec::new(),
+        );
         attributes.encode(&mut bytes);
         assert_eq!(bytes, b"\x02\0\0\0\x03\x07\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0");
         assert!((0..bytes.len()).all(|len| ClusterAttributes::parse(&bytes[..len]).is_none()));
+        assert_eq!(ClusterAttributes::parse(&bytes), Some(attributes));
+
+        let attributes =
+            ClusterAttributes { bootstrapped_at: Some(9), claimant: Some(MemberId(3)), ..attributes };
+        let required = std::mem::take(&mut bytes);
+        attributes.encode(&mut bytes);
+        assert_eq!(bytes, [&required[..], b"\x09\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0"].concat());
         bytes.extend_from_slice(b"a later field");
         assert_eq!(ClusterAttributes::parse(&bytes), Some(attributes));
     }

@@ -58,6 +58,7 @@ impl ClusterMembers {
     }
 
     /// Returns the version and the founding of the cluster.
+    #[inline]
     pub fn attributes(&self) -> ClusterAttributes {
         self.attributes
     }

@@ -1,6 +1,6 @@
 //! The configuration of a replica.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft::MemberId;
 use storage::sched::Policy;
@@ -14,6 +14,25 @@ use crate::types::Member;
 
 /// Lower bound of [`Config::stuck_timeout`]. A short election timeout does not make a disk any faster.
 const STUCK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// A reading of the wall clock, paired with the monotonic time at which it was taken.
+///
+/// A member needs Unix time to date a bootstrap, to derive the IDs of new members, and to sign and check JWTs.
+#[derive(Clone, Copy, Debug)]
+pub struct WallClock {
+    /// Monotonic time of the reading.
+    pub at: Instant,
+    /// Seconds since the Unix epoch at that time.
+    pub unix_seconds: u64,
+}
+
+impl WallClock {
+    /// Returns the Unix time at `now`, assuming that the system clock has not been set since the reading.
+    #[inline]
+    pub fn unix_seconds(&self, now: Instant) -> u64 {
+        self.unix_seconds + now.saturating_duration_since(self.at).as_secs()
+    }
+}
 
 /// The identity, limits and timeouts of a replica. The code that builds it is responsible for validating it.
 #[derive(Clone, Debug)]
@@ -40,6 +59,8 @@ pub struct Config {
     /// The founding, with a random identifier, that this member records if it leads a cluster that has none.
     /// It is `None` if the driver has no peer handshake in which foundings could be compared.
     pub founding: Option<Founding>,
+    /// The clock by which this member dates a bootstrap and the claims against it. Without one, it ignores such claims.
+    pub clock: Option<WallClock>,
     /// The cluster versions that this member supports.
     pub versions: VersionSupport,
     /// The name of this member, which it registers with the cluster after it has started.
@@ -144,6 +165,7 @@ impl Config {
             has_served: false,
             has_lost_data: false,
             founding: None,
+            clock: None,
             versions: VersionSupport::CURRENT,
             name: String::new(),
             client_urls: Vec::new(),

@@ -143,6 +143,10 @@ pub enum Notice {
     SheddingBegan(StuckCause),
     /// This member serves clients again.
     SheddingEnded,
+    /// The member with this ID disputes the founding, so the cluster serves no keys. The notice is repeated every minute.
+    Disputed(MemberId),
+    /// The member that disputed the founding has been removed, or has joined.
+    DisputeEnded,
     /// This imported member has voted or followed a leader, so it can no longer be given back to etcd.
     RollbackClosed,
     /// Several attempts to create or remove a marker have failed. They continue

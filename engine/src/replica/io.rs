@@ -358,6 +358,7 @@ impl Replica {
                 self.integrity.on_message(from, request_id, body, shared);
             }
             Message::Membership { body, .. } => match body {
+                MembershipBody::Change { change, .. } if peers.on_forwarded(&change) => {}
                 MembershipBody::Change { term, request_id, change } => {
                     return membership.on_forwarded(
                         now,

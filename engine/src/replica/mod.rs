@@ -124,7 +124,7 @@ pub use crate::caller::{CallId, Caller, InternalCall};
 pub use apply::{AppliedCommand, PartialWrite};
 pub use catch_up::CatchUpStats;
 pub use condition::{Condition, HealthReport, Majority, StuckCause};
-pub use config::Config;
+pub use config::{Config, WallClock};
 pub use event::{BEFORE_COMPACTION_ADVICE, Event, Fatal, Notice, RESTORE_ADVICE, Work};
 pub use health::{Health, HealthHandle, InstallProgress};
 pub use integrity::corruption_check::CheckSchedule;
@@ -134,6 +134,7 @@ pub use leases::{Confirmation, Leases, LeasesHandle};
 pub use markers::mark_imported;
 pub use membership::{Membership, MembershipHandle};
 pub use passive::PassiveFollower;
+pub use peers::dispute::dispute_advice;
 pub use peers::recovery::NoOtherVoter;
 pub use peers::{PeersHandle, PeersView, handshake};
 pub use read_index::ReadStart;
@@ -341,6 +342,7 @@ impl Replica {
                 || (self.integrity.is_verifying_repair() && !raft.is_recovering()),
             is_unverified: self.integrity.is_verifying_import(),
             lacks_data: raft.is_recovering() || self.members().is_empty() || is_unused,
+            claimant: self.peers().claimant(),
             startup: self.shared.startup,
             is_auth_changing: self.is_auth_changing(),
             shedding: self.health.shedding(),

@@ -222,7 +222,12 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
             Err(ApiError::Timeout)
         };
         let read = future::or(context.linearizable_read(), give_up);
-        context.runtime.timeout(request, read).await.unwrap_or(Err(ApiError::Timeout))
+        context.runtime.timeout(request, read).await.unwrap_or(Err(ApiError::Timeout))?;
+        // The member's own read asks for no key, so a dispute does not fail it.
+        let claimant = context.state.borrow_mut().store.pin().claimant();
+        // The event loop releases what the pin has taken.
+        context.wake();
+        claimant.map_or(Ok(()), |_| Err(ApiError::Disputed))
     }
 
     fn on_response(&self, path: &str, status: u16) {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use engine::replica::{Condition, Direction, TransferProgress};
+use engine::replica::{Condition, Direction, TransferProgress, dispute_advice};
 use engine::types::{Member, MemberId};
 use net::tls::expiry::CertificateExpiry;
 use net::usage::UsageReport;
@@ -119,6 +119,7 @@ impl StatusSource {
             },
             members,
             shedding: status.shedding.map(stuck_report),
+            dispute: status.claimant.map(dispute_advice),
             is_starting: status.is_starting,
             data_loss: status.data_loss,
             alarms: alarms

@@ -67,6 +67,7 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     // The flag declares that a new cluster is intended, so the members of an earlier one cannot stop it.
     let origin = if config.force_new_cluster { Origin::Forced { replaced: None } } else { Origin::Bootstrap };
     settings.founding = Some(Founding { id, origin });
+    settings.clock = Some(wall_clock());
     settings.name = config.name.clone();
     settings.client_urls = url_strings(&config.advertise_client_urls);
     settings.strict_reconfig = config.strict_reconfig_check;

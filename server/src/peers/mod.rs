@@ -280,16 +280,20 @@ impl<P: PeerSink> Transport<P> {
     ) -> Result<(), HandshakeError> {
         let SocketContext { local, sink, .. } = &self.driver.shared;
         let expected = Listing { cluster: hello.cluster, member: hello.to };
+        let own = Listing { cluster: hello.cluster, member: hello.from };
+        let has_expected_ids = expected == Listing { cluster: local.cluster_id, member: local.member_id };
         // A peer that has dialled another URL has merely reached an address that was reassigned.
-        if expected != (Listing { cluster: local.cluster_id, member: local.member_id })
-            && is_trusted
-            && local.peer_urls.borrow().contains(&hello.dialled_url)
+        let has_dialled_own_url = is_trusted && local.peer_urls.borrow().contains(&hello.dialled_url);
+        if has_expected_ids || has_dialled_own_url {
+            sink.on_hello(own, &hello.peer_urls, &hello.state);
+        }
+        if !has_expected_ids
+            && has_dialled_own_url
             && let Some(refusal) = sink.on_other_ids(hello.from, expected, &hello.state)
         {
             // The peer holds the good data, so it must not log a cluster ID mismatch.
             return Err(handshake_error(refusal));
         }
-        let own = Listing { cluster: hello.cluster, member: hello.from };
         if let Some(listing) = sink.listing_of(own, &hello.peer_urls, &hello.state) {
             return Err(HandshakeError::Listed(listing));
         }

@@ -46,6 +46,9 @@ pub(crate) trait PeerSink: 'static {
     /// Returns the state to send in a handshake with `member`, or `None` if handshakes must wait.
     fn handshake_state(&self, member: MemberId) -> Option<PeerState>;
 
+    /// Reports a hello that was meant for this member, before it is checked. `dialer` holds the IDs of its sender.
+    fn on_hello(&self, dialer: Listing, peer_urls: &[String], state: &PeerState);
+
     /// Checks whether messages may be accepted from `member`, which sent `state` in its handshake. The
     /// outcome can change while the connection is open.
     fn check_peer(&self, member: MemberId, state: &PeerState) -> Result<(), Refusal>;

@@ -38,6 +38,8 @@ pub(crate) struct ReplicaStatus {
     pub conditions: Vec<(MemberId, Condition)>,
     /// The reason why this member sends its clients elsewhere, if it does.
     pub shedding: Option<StuckCause>,
+    /// The member that disputes the founding, so that the cluster serves no keys.
+    pub claimant: Option<MemberId>,
     /// Whether this member has not caught up since it started.
     pub is_starting: bool,
     /// Whether this member's data was imported from etcd and is not verified yet.
@@ -135,6 +137,7 @@ impl ReplicaStatus {
             inactive_followers: replica.peers().inactive_followers(Instant::now()),
             conditions: health_report::conditions(replica),
             shedding: replica.health().shedding(),
+            claimant: replica.peers().claimant(),
             is_starting: replica.status().startup != StartupPhase::Serving,
             is_unverified: replica.status().is_unverified,
             data_loss: data_loss(replica),

@@ -1,6 +1,6 @@
 //! Logs the replica's notices about stuck members, lost data, rejected terms and its markers.
 
-use engine::replica::{Notice, RESTORE_ADVICE};
+use engine::replica::{Notice, RESTORE_ADVICE, dispute_advice};
 use engine::types::MemberId;
 
 use crate::telemetry::logging::Logger;
@@ -68,6 +68,16 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
             &[("cause", &cause.name())],
         ),
         Notice::SheddingEnded => log.info("serving clients again", &[]),
+        Notice::Disputed(claimant) => log.error(
+            &format!(
+                "refusing requests for keys, because this cluster may have started without its data. {}",
+                dispute_advice(*claimant)
+            ),
+            &[("remote-peer-id", &hex(claimant))],
+        ),
+        Notice::DisputeEnded => {
+            log.info("serving keys again; the member with the earlier data has been removed, or has joined", &[]);
+        }
         Notice::RollbackClosed => {
             log.info("joining a quorum of Kontiki members; etcd's old files are now out of date", &[]);
         }

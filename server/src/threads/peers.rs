@@ -32,6 +32,11 @@ impl PeerSink for ThreadContext<Replica> {
         self.state.borrow().store.peers().handshake_state(member).filter(|_| !self.is_store_closed.get())
     }
 
+    fn on_hello(&self, dialer: Listing, peer_urls: &[String], state: &PeerState) {
+        self.state.borrow_mut().store.peers_mut().on_hello(Instant::now(), dialer, peer_urls, state);
+        self.wake();
+    }
+
     fn check_peer(&self, member: MemberId, state: &PeerState) -> Result<(), Refusal> {
         self.state.borrow_mut().store.peers_mut().check(member, state)
     }

@@ -11,10 +11,10 @@ use engine::error::ApiError;
 use engine::replica::view::StartupPhase;
 use engine::replica::{Fatal, Replica};
 
-use super::Dispatcher;
 use super::admit::rejection;
 use super::runner::CallRunner;
 use super::step::Step;
+use super::{Dispatcher, dispute};
 use crate::connections::{ServedConnection, Transport};
 use crate::forward::{ForwardedRequest, RequestBatch};
 use crate::ids::{CallKey, ConnId};
@@ -120,6 +120,12 @@ impl CallRunner<'_> {
                 self.stream(now, call_key, replica).open(method, frontend.credentials(id));
                 self.charge_step(client, 0);
                 StreamAction::Nothing
+            }
+            ForwardedRequest::Message
+                if let Some(error) = dispute::refusal(Method::LeaseKeepAlive, replica) =>
+            {
+                frontend.on_message(id, data.len());
+                StreamAction::fail(error)
             }
             ForwardedRequest::Message => {
                 frontend.on_message(id, data.len());

@@ -30,7 +30,7 @@ use engine::types::Revision;
 use net::h2::abuse;
 use storage::sched::{Scheduler, Task, Wakeup};
 
-use super::{Dispatcher, write_capacity};
+use super::{Dispatcher, dispute, write_capacity};
 use crate::calls::reads::Reads;
 use crate::calls::resources::CallResources;
 use crate::calls::table::{CallState, ReplyKind, Wait};
@@ -108,7 +108,7 @@ impl Dispatcher {
     pub fn serve_closed(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         replica.scheduler().begin(now, 0);
         self.handle_local_input(now, replica)?;
-        self.shedding.advance(now, replica.status().shedding, self.is_suspended, &mut self.open);
+        self.shedding.advance(now, &replica.status(), self.is_suspended, &mut self.open);
         self.open.balance_memory();
         Ok(())
     }
@@ -253,7 +253,11 @@ impl Dispatcher {
     fn serve_reads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.respond_to_reclaim_waiters(now, store);
         let status = store.status();
-        self.shedding.advance(now, status.shedding, self.is_suspended, &mut self.open);
+        self.shedding.advance(now, &status, self.is_suspended, &mut self.open);
+        if let Some(claimant) = status.claimant.filter(|_| !self.is_disputed) {
+            dispute::end_streams(claimant, &mut self.open);
+        }
+        self.is_disputed = status.claimant.is_some();
         if let Some(revision) = status.urgent_compaction {
             self.reads.set_urgent_compaction(now, revision, &mut self.open);
         }

@@ -13,6 +13,7 @@
 
 mod admit;
 mod audit;
+mod dispute;
 mod forwarded;
 mod iteration;
 mod resume;
@@ -112,6 +113,8 @@ pub struct Dispatcher {
     is_suspended: bool,
     /// The phase in which the calls that wait for the member's start were last continued.
     startup: StartupPhase,
+    /// Whether the open streams have been ended because of the current dispute.
+    is_disputed: bool,
     /// Whether [`Dispatcher::shutdown`] has been called.
     is_stopping: bool,
 }
@@ -135,6 +138,7 @@ impl Dispatcher {
             concurrency_calls: VecDeque::new(),
             is_suspended: false,
             startup: StartupPhase::Starting,
+            is_disputed: false,
             is_stopping: false,
             config,
         }
@@ -273,6 +277,7 @@ impl Dispatcher {
         let is_stuck = self.looks_gone() || (self.is_suspended && self.shedding.cause().is_some());
         status
             .rejection()
+            .or(status.claimant.map(|_| ApiError::Disputed))
             .or(is_stuck.then_some(ApiError::Stuck))
             .or(is_starting.then_some(ApiError::Starting))
     }

@@ -26,7 +26,7 @@ use storage::sched::BYTES_PER_UNIT;
 use super::admit::{needs_catch_up, rejection};
 use super::runner::CallRunner;
 use super::step::{Outcome, Step};
-use super::{ConcurrencyCall, Dispatcher, write_capacity};
+use super::{ConcurrencyCall, Dispatcher, dispute, write_capacity};
 use crate::authn::{AuthnResult, Caller, Credentials};
 use crate::calls::open_call::OpenCall;
 use crate::calls::table::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
@@ -36,8 +36,8 @@ use crate::ids::{CallKey, ClientId, ConnId, Source};
 use crate::route::{self, Freshness, Method};
 use crate::rpc::concurrency::cancel::CancelGuard;
 use crate::rpc::{
-    self, Action, Condition, Context, HandlerStop, Job, ReplicaRequest, Reply, Request, Stage, Submission,
-    replica_of,
+    self, Action, Condition, Context, HandlerStop, Job, ReplicaRequest, Reply, Request, Stage, StreamAction,
+    Submission, replica_of,
 };
 
 /// The fixed cost of a request or of a message of a stream, in units of work. The transport charges for its
@@ -162,6 +162,11 @@ impl CallRunner<'_> {
                         Ok(()) => self.stream(now, call_key, store).open(method, identity.credentials),
                     }
                     self.call(call_key, server).charge();
+                }
+                grpc::Event::Message { call, method, .. }
+                    if let Some(error) = dispute::refusal(route::method_of(method), store) =>
+                {
+                    self.call(CallKey { conn, call }, server).apply(StreamAction::fail(error));
                 }
                 grpc::Event::Message { call, method, .. }
                     if self.refuses_stream(CallKey { conn, call }, route::method_of(method), store) =>
@@ -305,6 +310,9 @@ impl CallRunner<'_> {
     ) -> Result<Outcome, Fatal> {
         if let Some(audited) = self.resources.audited(step.call_key) {
             audited.set_caller(caller, store.auth());
+        }
+        if let Some(error) = dispute::refusal(step.method, store) {
+            return Ok(error.into());
         }
         let freshness = step.freshness(&request);
         let mut request = match request {

@@ -70,6 +70,8 @@ pub fn holds_handshake(status: &MemberStatus, held_for: Duration) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Shedding {
     cause: Option<StuckCause>,
+    /// Whether the watchers of the health service have last been told that the member does not serve.
+    is_not_serving: bool,
     /// The time of the last pass over the waits. It is set only while the member sheds.
     passed_at: Option<Instant>,
     /// The waits that existed at that time.
@@ -98,16 +100,21 @@ impl Shedding {
         self.spared.contains(&call_key.map_key())
     }
 
-    /// Acts on the current `cause` of the replica. The dispatcher calls this in every iteration. `is_suspended` is
+    /// Acts on the current `status` of the replica. The dispatcher calls this in every iteration. `is_suspended` is
     /// whether the store is being replaced.
     #[inline]
     pub(crate) fn advance(
         &mut self,
         now: Instant,
-        cause: Option<StuckCause>,
+        status: &MemberStatus,
         is_suspended: bool,
         open: &mut OpenCalls,
     ) {
+        if self.is_not_serving == status.takes_clients() {
+            self.is_not_serving = !status.takes_clients();
+            notify_health_watchers(status.takes_clients(), open);
+        }
+        let cause = status.shedding;
         if cause != self.cause {
             self.change_cause(now, cause, is_suspended, open);
         }
@@ -136,11 +143,13 @@ impl Shedding {
         is_suspended: bool,
         open: &mut OpenCalls,
     ) {
-        let previous = std::mem::replace(self, Shedding { cause, ..Shedding::default() });
+        let previous = std::mem::replace(
+            self,
+            Shedding { cause, is_not_serving: self.is_not_serving, ..Shedding::default() },
+        );
         if self.looks_gone() {
             open.connections.shut_down_grpc(now);
         }
-        notify_health_watchers(cause.is_none(), open);
         let Some(cause) = cause else { return };
         // Neither a full disk nor an installation that has stalled or is long is a short fault.
         if !self.looks_gone() && !is_suspended {
@@ -240,6 +249,7 @@ fn can_spare(call_key: CallKey, open: &mut OpenCalls) -> bool {
         })
 }
 
+#[cold]
 fn notify_health_watchers(is_serving: bool, open: &mut OpenCalls) {
     for call_key in open.resources.calls.select(|state| matches!(state, CallState::HealthWatch(_))) {
         if let Some(CallState::HealthWatch(watch)) = open.resources.calls.get_mut(call_key)

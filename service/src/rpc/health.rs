@@ -1,7 +1,7 @@
 //! The standard gRPC health service (`grpc.health.v1`).
 //!
 //! `Watch` sends the current status and then every change of it. The server counts as serving unless it
-//! sends its clients elsewhere. Such a call stays open until shutdown.
+//! sends its clients elsewhere or its founding is disputed. Such a call stays open until shutdown.
 //!
 //! The only known service name is the empty string, which stands for the whole server.
 
@@ -22,7 +22,7 @@ pub(super) fn handle(
     message: &[u8],
     replica: &Replica,
 ) -> Result<Action<'static>, HandlerStop> {
-    let serving = replica.status().shedding.is_none();
+    let serving = replica.status().takes_clients();
     Ok(match method {
         Method::HealthCheck => Action::message(check(message, serving)?),
         Method::HealthList => Action::message(list(serving)),

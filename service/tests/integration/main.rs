@@ -16,6 +16,7 @@ mod contenders;
 mod corruption;
 mod costly_requests;
 mod defragment;
+mod dispute;
 mod fairness;
 mod forward;
 mod frames;

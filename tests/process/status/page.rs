@@ -165,6 +165,8 @@ fn page_shows_another_founding_and_lost_data() -> Result<()> {
         assert!(!browser.text().to_lowercase().contains("unreachable"), "{}", browser.text());
     }
 
+    browser.wait_for(&["The cluster serves no keys", "etcdctl member remove"])?;
+
     let foreign = backup_report(1, 50, 1);
     http(addresses[0], "/status/backup", "", Some(&foreign))?;
     browser.wait_for(&["The revision has fallen from 50 to 1.", "No backup of this founding"])?;

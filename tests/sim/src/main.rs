@@ -9,6 +9,7 @@ use sim::cluster::{self, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::directed::{self, Progress, Scenario};
 use sim::fairness::writers;
+use sim::operator::empty_majority;
 use sim::operator::old_copies::{self, Fate};
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
@@ -80,6 +81,12 @@ struct Args {
     /// Each seed runs only once.
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     old_copies: Option<SeedSelection>,
+
+    /// Run seeds in which a majority starts without its volumes, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    empty_majority: Option<SeedSelection>,
 
     /// Run seeds in which hostile clients attack every method, or run one and print its trace
     ///
@@ -174,6 +181,12 @@ fn main() -> ExitCode {
             print_network_trace("old-copies", seed, old_copies::run)
         }
         Args { old_copies: Some(SeedSelection::Many(seeds)), .. } => run_old_copies(seeds),
+        Args { empty_majority: Some(SeedSelection::One(seed)), .. } => {
+            print_network_trace("empty-majority", seed, empty_majority::run)
+        }
+        Args { empty_majority: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("empty-majority", seeds, |seed| empty_majority::run(seed, &mut Trace::default()))
+        }
         Args { fairness: Some(SeedSelection::One(seed)), .. } => {
             print_trace(fairness::world(seed), seed, fairness::run_in)
         }

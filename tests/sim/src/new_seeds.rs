@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use crate::cluster::{self, recovery};
 use crate::fairness::{self, writers};
-use crate::operator::{self, old_copies};
+use crate::operator::{self, empty_majority, old_copies};
 use crate::trace::Trace;
 use crate::{catch_up, directed, links, liveness, seeds};
 
@@ -26,7 +26,7 @@ pub struct RunKind {
 }
 
 /// All kinds of run. Together, the seeds of one day take about ten minutes of CPU time.
-pub const KINDS: [RunKind; 13] = [
+pub const KINDS: [RunKind; 14] = [
     RunKind { option: "seed", count: 300, run: |seed| seeds::run(seed).map(drop) },
     RunKind { option: "cluster", count: 100, run: |seed| cluster::run_untraced(seed).map(drop) },
     RunKind { option: "disk-faults", count: 100, run: |seed| cluster::run_with_disk_faults(seed).map(drop) },
@@ -36,6 +36,11 @@ pub const KINDS: [RunKind; 13] = [
         option: "old-copies",
         count: 500,
         run: |seed| old_copies::run(seed, &mut Trace::default()).map(drop),
+    },
+    RunKind {
+        option: "empty-majority",
+        count: 300,
+        run: |seed| empty_majority::run(seed, &mut Trace::default()).map(drop),
     },
     RunKind { option: "fairness", count: 4, run: |seed| fairness::run(seed).map(drop) },
     RunKind { option: "writers", count: 6, run: |seed| writers::run(seed).map(drop) },

@@ -100,7 +100,7 @@ impl Membership {
         peers: &mut Peers,
         writes: &mut Writes,
     ) -> Vec<(RequestId, ApiError)> {
-        let has_proposed_attributes = peers.propose_attributes(shared);
+        let has_proposed_attributes = peers.propose_attributes(now, shared);
         if !self.changes.is_registering()
             && let Some(change) = peers.poll_register(now, shared)
         {

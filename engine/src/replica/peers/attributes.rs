@@ -1,9 +1,10 @@
-//! Lets the leader record the founding of the cluster and raise the cluster version.
+//! Lets the leader record the founding of the cluster and its claimant, and raise the cluster version.
 //!
-//! Both are configuration changes. Raft allows only one of those at a time, so the members whose versions the
+//! These are configuration changes. Raft allows only one of those at a time, so the members whose versions the
 //! leader has checked are exactly the members of the cluster when the new version takes effect.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use raft::{LogIndex, MemberId, Raft};
 use storage::seeded;
@@ -12,7 +13,7 @@ use crate::membership::attributes::{ClusterAttributes, Founding, Origin};
 use crate::membership::change::MemberProposal;
 use crate::membership::version::ClusterVersion;
 use crate::membership::{ClusterMembers, MemberChange};
-use crate::replica::Config;
+use crate::replica::{Config, WallClock};
 
 /// Proposes the changes of the [`ClusterAttributes`] that are due.
 #[derive(Debug)]
@@ -21,6 +22,7 @@ pub(super) struct AttributeProposer {
     local_version: ClusterVersion,
     /// The founding to record; see [`Config::founding`].
     founding: Option<Founding>,
+    clock: Option<WallClock>,
     /// The highest cluster version that each connected peer supports. A peer that disconnects is forgotten,
     /// because it may return with another release.
     peer_versions: BTreeMap<MemberId, ClusterVersion>,
@@ -32,6 +34,7 @@ impl AttributeProposer {
             local_id: config.member,
             local_version: config.versions.latest,
             founding: config.founding,
+            clock: config.clock,
             peer_versions: BTreeMap::new(),
         }
     }
@@ -45,14 +48,28 @@ impl AttributeProposer {
     }
 
     /// On the leader, proposes new attributes if they are due. Returns whether it proposed any.
-    pub(super) fn poll(&self, raft: &mut Raft, members: &ClusterMembers) -> bool {
+    pub(super) fn poll(
+        &self,
+        now: Instant,
+        raft: &mut Raft,
+        members: &ClusterMembers,
+        claimant: Option<MemberId>,
+    ) -> bool {
         if !raft.is_leader() {
             return false;
         }
         let current = members.attributes();
+        let founding = self.next_founding(current, raft.last_index().next());
+        let is_bootstrap = founding.is_some_and(|founding| founding.origin == Origin::Bootstrap);
+        let bootstrapped_at = match current.founding {
+            Some(_) => current.bootstrapped_at,
+            None => self.clock.map(|clock| clock.unix_seconds(now)),
+        };
         let attributes = ClusterAttributes {
             version: self.next_version(members),
-            founding: self.next_founding(current, raft.last_index().next()),
+            founding,
+            bootstrapped_at: bootstrapped_at.filter(|_| is_bootstrap),
+            claimant: claimant.filter(|_| is_bootstrap),
         };
         if attributes == current || !raft.accepts_conf_changes() || members.get(self.local_id).is_none() {
             return false;

@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`handshake`] | check a peer's founding and version before any message is exchanged |
+//! | `dispute` | notice that a new cluster may have been founded by members that started without their data |
 //! | `liveness` | track which peers are active, and choose a successor for the leader |
 //! | `leader` | detect a change of the leader |
 //! | `recovery` | tell the operator which members have lost data |
@@ -12,6 +13,7 @@
 //! Changes of the set of members are in `replica::membership`.
 
 mod attributes;
+pub(super) mod dispute;
 pub mod handshake;
 mod leader;
 pub(super) mod liveness;
@@ -35,6 +37,7 @@ use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
 use crate::membership::version::ClusterVersion;
 use attributes::AttributeProposer;
+use dispute::Dispute;
 use handshake::StopReason;
 use leader::LeaderTracker;
 use liveness::PeerLiveness;
@@ -48,6 +51,7 @@ pub(super) struct Peers {
     leader: LeaderTracker,
     recovery: RecoveryMonitor,
     attributes: AttributeProposer,
+    dispute: Dispute,
     local_member: LocalMember,
     /// The members whose registration was in the WAL at startup. Even an uncommitted one shows that the
     /// member has run.
@@ -66,6 +70,7 @@ impl Peers {
             leader: LeaderTracker::new(config),
             recovery: RecoveryMonitor::default(),
             attributes: AttributeProposer::new(config),
+            dispute: Dispute::default(),
             local_member: LocalMember::new(config),
             registered_in_wal: entries.iter().filter_map(registered_member).collect(),
             founded_at: None,
@@ -133,9 +138,23 @@ impl Peers {
         self.recovery.on_tick(now, raft);
     }
 
-    /// On the leader, proposes the founding or a higher cluster version if that is due. Returns whether it did.
-    pub(super) fn propose_attributes(&self, shared: &mut SharedState) -> bool {
-        !shared.is_stopping && self.attributes.poll(&mut shared.raft, shared.store.members())
+    /// Takes over the claims that the replica before a Raft snapshot has heard.
+    pub(super) fn inherit(&mut self, old: &mut Peers) {
+        self.dispute = std::mem::take(&mut old.dispute);
+    }
+
+    /// Takes note of a `change` that a follower has forwarded. Returns whether it only reports a claimant.
+    pub(super) fn on_forwarded(&mut self, change: &ConfChange) -> bool {
+        self.dispute.on_forwarded(change)
+    }
+
+    /// On the leader, proposes the founding, its claimant or a higher cluster version if that is due. Returns whether it
+    /// did. A follower reports its claimant to the leader instead.
+    pub(super) fn propose_attributes(&mut self, now: Instant, shared: &mut SharedState) -> bool {
+        self.dispute.advance(now, shared);
+        let members = shared.store.members();
+        !shared.is_stopping
+            && self.attributes.poll(now, &mut shared.raft, members, self.dispute.claimant(members))
     }
 
     /// Returns the change that registers this member's name and client URLs, if an attempt is due.
@@ -157,7 +176,7 @@ impl Peers {
     }
 
     pub(super) fn poll_notice(&mut self) -> Option<Notice> {
-        self.recovery.poll_notice()
+        self.recovery.poll_notice().or_else(|| self.dispute.poll_notice())
     }
 
     pub(super) fn late_heartbeat_count(&self) -> u64 {
@@ -193,6 +212,13 @@ impl PeersView<'_> {
     /// Returns whether the cluster's membership records this member's current name and client URLs.
     pub fn is_registered(self) -> bool {
         self.peers.local_member.is_registered(self.shared.store.members())
+    }
+
+    /// Returns the initial member that disputes the founding of this new cluster, because it has the data of an earlier
+    /// one. While there is such a member, the driver must serve no keys; see [`dispute_advice`](super::dispute_advice).
+    #[inline]
+    pub fn claimant(self) -> Option<MemberId> {
+        self.peers.dispute.claimant(self.shared.store.members())
     }
 
     /// Returns whether another member is a voter, and could therefore repair damage to this member's data.

@@ -53,6 +53,8 @@ pub struct MemberStatus {
     pub is_unverified: bool,
     /// Whether the member has lost a part of its log, or has started without data and received nothing yet.
     pub lacks_data: bool,
+    /// The member that disputes the founding; see [`PeersView::claimant`](crate::replica::PeersView::claimant).
+    pub claimant: Option<MemberId>,
     /// The phase that the driver has set with [`Replica::set_startup_phase`].
     pub startup: StartupPhase,
     /// Whether the member's log holds a change of users or roles that it has not applied. Another member may have
@@ -77,6 +79,11 @@ impl MemberStatus {
     #[inline]
     pub fn has_leader_for_watches(&self) -> bool {
         self.leader.is_some() && !self.is_cut_off_from_successor
+    }
+
+    /// Returns whether the member neither sheds its clients nor belongs to a disputed founding.
+    pub fn takes_clients(&self) -> bool {
+        self.shedding.is_none() && self.claimant.is_none()
     }
 
     /// Returns the error with which the member must reject every request, if it cannot serve from its store.
@@ -112,6 +119,12 @@ pub trait ReadStore {
 
     /// Returns the identity and current role of the member.
     fn status(&self) -> MemberStatus;
+
+    /// Returns [`MemberStatus::claimant`], which may take less work than the whole status.
+    #[inline]
+    fn claimant(&self) -> Option<MemberId> {
+        self.status().claimant
+    }
 
     /// Returns the users and roles of the version that [`ReadStore::view`] reads.
     fn auth(&self) -> &Auth;
@@ -154,6 +167,11 @@ impl ReadStore for Replica {
         Replica::status(self)
     }
 
+    #[inline]
+    fn claimant(&self) -> Option<MemberId> {
+        self.peers().claimant()
+    }
+
     fn auth(&self) -> &Auth {
         Replica::auth(self)
     }
@@ -188,6 +206,10 @@ impl<B: ReadStore> ReadStore for &mut B {
 
     fn status(&self) -> MemberStatus {
         (**self).status()
+    }
+
+    fn claimant(&self) -> Option<MemberId> {
+        (**self).claimant()
     }
 
     fn auth(&self) -> &Auth {

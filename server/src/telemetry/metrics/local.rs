@@ -219,6 +219,10 @@ impl ThreadMetrics {
         self.shared.set_conditions(&status.members, &status.conditions);
         let members = status.members.iter().map(|member| member.id);
         self.peers.set_members(status.member_id, members.clone());
+        // A dispute outlasts the claimant's process, and so must the alert.
+        if let Some(claimant) = status.claimant {
+            self.peers.on_other_founding(Instant::now(), claimant);
+        }
         self.peers.set_foundings(Instant::now(), members.filter(|id| *id != status.member_id));
         self.peers.set_transfers(&status.snapshot_transfers);
         let promotions = &dispatcher.stats().counters.promotions;

@@ -61,7 +61,7 @@ pub(super) fn status(
     replica: &Replica,
 ) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_authenticated(context.caller.principal())?;
-    let raft = replica.raft();
+    let (raft, status) = (replica.raft(), replica.status());
     let info = StatusInfo {
         version: context.config.etcd_version,
         db_size: replica.store().db_size() as i64,
@@ -69,11 +69,11 @@ pub(super) fn status(
         db_size_quota: context.config.quota_bytes,
         leader: raft.leader().map_or(0, |leader| leader.0),
         raft_index: raft.commit_index().0,
-        raft_term: replica.status().applied_term,
+        raft_term: status.applied_term,
         raft_applied_index: raft.applied_index().0,
-        is_learner: replica.status().is_learner,
+        is_learner: status.is_learner,
         alarms: replica.store().alarms().collect(),
-        rejection: replica.status().rejection(),
+        rejection: status.rejection().map(RpcError::from).or_else(|| status.claimant.map(RpcError::disputed)),
     };
     let mut response = encode_status(Header::current(replica), &info);
     let founding = replica.members().attributes().founding_id();
@@ -198,8 +198,8 @@ pub struct StatusInfo {
     pub is_learner: bool,
     /// The active alarms as pairs of member ID and kind, in ascending order.
     pub alarms: Vec<(MemberId, AlarmKind)>,
-    /// The error with which the member rejects other calls, if its store is quarantined or unverified.
-    pub rejection: Option<ApiError>,
+    /// The error with which the member rejects other calls, if its store is quarantined, unverified or disputed.
+    pub rejection: Option<RpcError>,
 }
 
 /// Encodes a `Status` response.
@@ -232,7 +232,11 @@ fn status_errors(info: &StatusInfo) -> Vec<String> {
         let member = if member == MemberId(0) { String::new() } else { format!("memberID:{member} ") };
         format!("{member}alarm:{}{end}", alarm.alarm().as_str_name())
     });
-    no_leader.into_iter().chain(alarms).chain(info.rejection.map(|error| error.text().to_owned())).collect()
+    no_leader
+        .into_iter()
+        .chain(alarms)
+        .chain(info.rejection.iter().map(|error| error.message.to_string()))
+        .collect()
 }
 
 /// Decodes an `Alarm` request.

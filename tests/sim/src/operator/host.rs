@@ -129,7 +129,8 @@ impl Host {
     pub(crate) fn served_founding(&self) -> Option<FoundingId> {
         let replica = self.replica()?;
         let is_replaced = replica.raft().is_recovering() || replica.mode().is_installing();
-        let is_serving = !is_replaced && replica.status().rejection().is_none();
+        let is_serving =
+            !is_replaced && replica.status().rejection().is_none() && replica.peers().claimant().is_none();
         replica.members().attributes().founding_id().filter(|_| is_serving)
     }
 

@@ -123,6 +123,7 @@ impl Site {
                 let Some(listener) = listener.peers().handshake_state(MemberId(id_of(from))) else {
                     return Ok(());
                 };
+                self.report_hello(from, to, &dialer);
                 if self.has_same_cluster(from, to, &dialer)
                     && self.is_accepted(from, to, &dialer)
                     && self.on_handshake(to, from, &dialer)?
@@ -154,6 +155,14 @@ impl Site {
             }
         }
         Ok(())
+    }
+
+    /// Tells the running listener of the hello in which the running dialer has sent `state`.
+    fn report_hello(&mut self, from: usize, to: usize, state: &PeerState) {
+        let cluster = self.hosts[from].replica().expect("it runs").config().cluster;
+        let dialer = Listing { cluster, member: MemberId(id_of(from)) };
+        let listener = self.hosts[to].replica_mut().expect("it runs");
+        listener.peers_mut().on_hello(self.now, dialer, &member_of(from).peer_urls, state);
     }
 
     /// Compares the cluster IDs of two running hosts. If they differ, this lets both draw their conclusions from the

@@ -17,6 +17,7 @@
 
 mod archive;
 mod disaster;
+pub mod empty_majority;
 pub(crate) mod host;
 pub(crate) mod known_data;
 mod links;

@@ -1,5 +1,8 @@
 //! A few runs of the operator scenario. `cargo xtask sim --operator` runs many more.
 
+use std::collections::BTreeSet;
+
+use sim::operator::empty_majority::{self, Ending};
 use sim::operator::old_copies::{self, Fate};
 use sim::operator::{self, PlanCoverage, Site};
 use sim::trace::Trace;
@@ -57,6 +60,20 @@ fn operator_runs_offer_every_kind_of_source_and_answer_the_questions_of_a_plan()
         }
     }
     panic!("the runs have not exercised every part of a plan: {plans:?}");
+}
+
+#[test]
+fn empty_majority_stops_serving_only_for_a_member_that_comes_on_its_first_day_and_has_never_joined() {
+    use Ending::*;
+    let run = |seed| {
+        empty_majority::run(seed, &mut Trace::default())
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"))
+    };
+    let endings: BTreeSet<Ending> = (0..30).map(run).collect();
+    assert_eq!(
+        endings,
+        [VolumesAttached, Recovered, KeepersRemoved, KeepersEmptied, CameLate, Forgotten].into()
+    );
 }
 
 #[test]

@@ -237,7 +237,7 @@ impl<'a> PeersView<'a> {
     }
 
     /// Returns whether this member's log shows that `peer` has registered.
-    fn has_run(self, peer: MemberId) -> bool {
+    pub(super) fn has_run(self, peer: MemberId) -> bool {
         self.shared.store.members().get(peer).is_some_and(|member| member.has_registered())
             || self.peers.registered_in_wal.contains(&peer)
     }

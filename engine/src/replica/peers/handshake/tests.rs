@@ -1,5 +1,6 @@
 //! Tests of the handshake rules, and of clusters whose members run different releases.
 
+mod disputed;
 mod imported;
 mod listed;
 mod repaired;
@@ -19,7 +20,7 @@ use crate::membership::record::MemberRow;
 use crate::membership::version::{EntryType, TooOld};
 use crate::replica::force_new_cluster::force_new_cluster;
 use crate::replica::tests::fixtures::Clock;
-use crate::replica::{CallId, Config, Event, Fatal, Replica, Work, open};
+use crate::replica::{CallId, Config, Event, Fatal, Replica, WallClock, Work, open};
 use crate::request::{LeaseGrant, Write};
 use crate::types::{LeaseId, Member};
 
@@ -29,6 +30,9 @@ const OLD: VersionSupport = VersionSupport { latest: V1, imitated_new_type: None
 /// A later release, for which lease grants are a new type of entry.
 const NEW: VersionSupport = VersionSupport { latest: V2, imitated_new_type: Some(EntryType::LeaseGrant) };
 const TOO_OLD: TooOld = TooOld { supported: V1, cluster: V2 };
+
+/// The Unix time at which every cluster is launched.
+const LAUNCHED_AT: u64 = 1_800_000_000;
 
 /// Maximum number of simulated 10 ms steps that a test waits for a condition.
 const STEPS_MAX: usize = 3000;
@@ -48,7 +52,11 @@ fn check(
     is_store_unused: bool,
     state: PeerState,
 ) -> Result<(), Refusal> {
-    let cluster = MemberRow::Cluster(ClusterAttributes { version: V1, founding: founding(7, origin) });
+    let cluster = MemberRow::Cluster(ClusterAttributes {
+        version: V1,
+        founding: founding(7, origin),
+        ..Default::default()
+    });
     let members =
         ClusterMembers::from_rows([&[cluster, MemberRow::Member(member(MemberId(1)))], others].concat());
     let founding = members.attributes().founding;
@@ -118,6 +126,8 @@ fn peer_that_knows_no_founding_must_be_a_member() {
 /// Replicas on in-memory disks. Every message is preceded by a handshake.
 struct TestCluster {
     now: Instant,
+    /// The clock of the members that start from now on.
+    clock: WallClock,
     disks: BTreeMap<MemberId, MemDisk>,
     running: BTreeMap<MemberId, Replica>,
     starts: u64,
@@ -136,8 +146,10 @@ struct TestCluster {
 impl TestCluster {
     /// Starts members 1, 2 and 3 with `releases`, and makes member 1 the leader.
     fn launch(releases: [VersionSupport; 3]) -> TestCluster {
+        let now = Clock::new().at(0);
         let mut cluster = TestCluster {
-            now: Clock::new().at(0),
+            now,
+            clock: WallClock { at: now, unix_seconds: LAUNCHED_AT },
             disks: BTreeMap::new(),
             running: BTreeMap::new(),
             starts: 0,
@@ -177,6 +189,7 @@ impl TestCluster {
             },
             client_urls: vec![format!("http://m{id}:2379")],
             founding: founding(100 + self.starts, Origin::Bootstrap),
+            clock: Some(self.clock),
             strict_reconfig: false,
             reserve_bytes: 0,
             versions,
@@ -367,7 +380,7 @@ fn old_release_stops_at_the_handshake_the_log_or_the_checkpoint() {
 #[test]
 fn attributes_of_the_cluster_cannot_be_changed_on_request() {
     let mut cluster = TestCluster::new([NEW, NEW, OLD]);
-    let attributes = ClusterAttributes { version: V2, founding: None };
+    let attributes = ClusterAttributes { version: V2, ..Default::default() };
     let change = MemberChange::SetCluster { proposer: MemberId(1), attributes };
     assert_eq!(cluster.change_member(change), Err(ApiError::NotCapable));
 }
@@ -375,7 +388,12 @@ fn attributes_of_the_cluster_cannot_be_changed_on_request() {
 #[test]
 fn founding_survives_restarts_and_is_replaced_by_force_new_cluster() {
     let mut cluster = TestCluster::new([OLD; 3]);
-    let first = ClusterAttributes { version: V1, founding: founding(101, Origin::Bootstrap) };
+    let first = ClusterAttributes {
+        version: V1,
+        founding: founding(101, Origin::Bootstrap),
+        bootstrapped_at: Some(LAUNCHED_AT),
+        claimant: None,
+    };
     assert_eq!(cluster.attributes(), [first; 3]);
     (1..=3).for_each(|id| cluster.start(MemberId(id), OLD).unwrap());
     assert_eq!(

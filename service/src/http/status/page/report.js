@@ -63,6 +63,9 @@ export function lossFinding({ name, data_loss }) {
 function dataFindings(report) {
   const { raft, store, members, name } = report;
   const found = [];
+  if (report.dispute) {
+    found.push(['critical', 'The cluster serves no keys, because it may have started without its data.', `${report.dispute}.`]);
+  }
   const separate = members.filter(member => member.is_of_other_founding);
   if (separate.length > 0) {
     found.push(['critical', `${subject(report, separate, 'belongs', 'belong')} to another founding than ${name}.`,
