@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
-use hyper::{Request, Version};
+use hyper::{Request, StatusCode, Version};
 
 use crate::endpoint::Endpoint;
 use crate::error::Error;
@@ -73,14 +73,24 @@ impl Client {
         token: Option<&str>,
         json: Option<Bytes>,
     ) -> Result<HttpResponse, Error> {
-        let mut request = match json {
-            Some(_) => Request::post(path).header(CONTENT_TYPE, "application/json"),
-            None => Request::get(path),
+        let send_to = |host| {
+            let mut request = match json {
+                Some(_) => Request::post(path).header(CONTENT_TYPE, "application/json"),
+                None => Request::get(path),
+            };
+            if let Some(token) = token {
+                request = request.header(AUTHORIZATION, token);
+            }
+            self.exchange(endpoint, request.header(HOST, host), json.clone().unwrap_or_default())
         };
-        if let Some(token) = token {
-            request = request.header(AUTHORIZATION, token);
+        let response = send_to(endpoint.authority()).await?;
+        if response.status != StatusCode::MISDIRECTED_REQUEST || endpoint.is_secure {
+            return Ok(response);
         }
-        self.send_http(endpoint, request, json.unwrap_or_default()).await
+        // On a loopback connection, a member withholds its status from names that it does not know, because it cannot
+        // tell this client from a web page. An alias or a tunnel leads to such a name.
+        let local = send_to("localhost").await.ok();
+        Ok(local.filter(|local| local.status != response.status).unwrap_or(response))
     }
 
     /// Sends `request` with a `Host` header and `body` to `endpoint`, and returns the response, whatever its status.
@@ -94,8 +104,16 @@ impl Client {
         request: hyper::http::request::Builder,
         body: Bytes,
     ) -> Result<HttpResponse, Error> {
-        let request = request.header(HOST, endpoint.authority()).body(Full::new(body));
-        let request = request.map_err(|error| Error::Http(Box::new(error)))?;
+        self.exchange(endpoint, request.header(HOST, endpoint.authority()), body).await
+    }
+
+    async fn exchange(
+        &self,
+        endpoint: &Endpoint,
+        request: hyper::http::request::Builder,
+        body: Bytes,
+    ) -> Result<HttpResponse, Error> {
+        let request = request.body(Full::new(body)).map_err(|error| Error::Http(Box::new(error)))?;
         let dial_timeout = self.dial_timeout.unwrap_or(self.request_timeout);
         let stream = transport::connect(endpoint, self.tls.as_ref(), Vec::new(), dial_timeout).await?;
         with_timeout(self.request_timeout, send(stream, request)).await

@@ -6,15 +6,22 @@ use std::process::{Child, Command, Stdio};
 
 use crate::process::{HANG_TIMEOUT, Server, kontiki};
 
+const WEBSOCKET: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+    Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
+
 fn start(flags: &[&str]) -> Server {
     Server::start(Command::new(kontiki()), flags).unwrap()
 }
 
 /// Sends a request to the host `localhost`, and returns the status code of the response.
 fn status_of(address: &str, line: &str, headers: &str, body: &str) -> u16 {
+    status_for_host(address, "localhost", line, headers, body)
+}
+
+fn status_for_host(address: &str, host: &str, line: &str, headers: &str, body: &str) -> u16 {
     let mut connection = TcpStream::connect(address).unwrap();
     connection.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
-    let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {}", body.len());
+    let head = format!("{line} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {}", body.len());
     connection.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
     let first = BufReader::new(connection).lines().next().unwrap().unwrap();
     first.split(' ').nth(1).unwrap().parse().unwrap()
@@ -22,8 +29,6 @@ fn status_of(address: &str, line: &str, headers: &str, body: &str) -> u16 {
 
 #[test]
 fn only_named_origins_may_use_the_api() {
-    const WEBSOCKET: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-        Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
     for (flag, is_named) in [("--cors=*", false), ("--cors=https://app:443", true)] {
         let server = start(&[flag]);
         for (headers, is_allowed) in [
@@ -55,6 +60,30 @@ fn only_named_origins_may_use_the_api() {
             for line in ["GET /status", "GET /version", "OPTIONS /health"] {
                 assert_eq!(status_of(&server.address, line, headers, ""), 200, "{flag} {line} {headers:?}");
             }
+        }
+    }
+}
+
+#[test]
+fn page_whose_own_name_leads_to_the_member_is_refused() {
+    let server =
+        start(&["--host-whitelist=*,listed.test", "--advertise-client-urls=http://advertised.test:2379"]);
+    for host in ["site.test:2379", "listed.test:2379", "advertised.test", "127.0.0.1:2379"] {
+        for (line, more, body, success) in [
+            ("POST /v3/kv/range", "", r#"{"key":"YQ=="}"#, 200),
+            ("GET /v3/watch", WEBSOCKET, "", 101),
+            ("GET /status/data", "", "", 200),
+            ("GET /metrics", "", "", 200),
+        ] {
+            let status =
+                |origin: &str| status_for_host(&server.address, host, line, &[origin, more].concat(), body);
+            let for_pages = if host.starts_with("site") { 421 } else { success };
+            assert_eq!(status(&format!("Origin: http://{host}\r\n")), for_pages, "{host} {line}");
+            assert_eq!(
+                status(""),
+                if line.contains("/status/") { for_pages } else { success },
+                "{host} {line}"
+            );
         }
     }
 }

@@ -242,6 +242,11 @@ fn build(
         socket: SocketOptions { reuse_port: values.bool("socket-reuse-port") },
         cors: AllowList::from_names(values.sorted_list("cors")),
         host_whitelist: AllowList::from_names(values.sorted_list("host-whitelist")),
+        whitelisted_hosts: values
+            .sorted_list("host-whitelist")
+            .into_iter()
+            .filter(|host| host != "*")
+            .collect(),
         enable_grpc_gateway: values.bool("enable-grpc-gateway"),
         memory_mlock: values.bool(support::effective_name(values, "memory-mlock")),
         tracing: values.bool(effective_name("enable-distributed-tracing")).then(|| TracingSettings {

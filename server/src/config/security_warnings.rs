@@ -180,9 +180,6 @@ impl Warnings<'_> {
     }
 
     fn http(&mut self, config: &Config) {
-        if config.host_whitelist == AllowList::Any && self.values.sorted_list("host-whitelist").len() > 1 {
-            self.ineffective(&["host-whitelist"], "* allows every host; remove the *");
-        }
         let http_urls = match &config.listen_client_http_urls[..] {
             [] => &config.listen_client_urls[..],
             urls => urls,

@@ -111,6 +111,8 @@ pub struct Config {
     pub cors: AllowList,
     /// The values of the `Host` header that are accepted in HTTP requests without TLS.
     pub host_whitelist: AllowList,
+    /// The hosts that `--host-whitelist` names, whether or not it also has a `*`.
+    pub whitelisted_hosts: Vec<String>,
     /// Whether the JSON gateway is served under `/v3`.
     pub enable_grpc_gateway: bool,
     /// Whether the whole index is locked in memory.

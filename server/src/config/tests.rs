@@ -457,7 +457,6 @@ fn other_security_flag_has_a_warning_only_if_it_has_no_effect() {
         ("cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "", Some(tls)),
         ("self-signed-cert-validity=2", "", Some(tls)),
         ("host-whitelist=a", tls, Some("")),
-        ("host-whitelist=a,*", "", None),
         ("client-cert-file=c", "", None),
         ("auth-token-ttl=9", "--auth-token=jwt", Some("")),
         ("auth-token=simple,ttl=9s", "", None),
@@ -569,7 +568,7 @@ fn flag_values_are_converted_to_settings() {
     });
     check("--auto-compaction-retention=", |c| c.auto_compaction == AutoCompaction::Off);
     check("--host-whitelist=b,a,b", |c| c.host_whitelist == AllowList::Only(vec!["a".into(), "b".into()]));
-    check("--host-whitelist=a,*", |c| c.host_whitelist == AllowList::Any);
+    check("--host-whitelist=a,*", |c| c.host_whitelist == AllowList::Any && c.whitelisted_hosts == ["a"]);
     check("--cors=http://a:1", |c| c.cors.allows("http://a:1") && !c.cors.allows("http://b:1"));
     check("--listen-peer-urls=", |c| {
         net::gocompat::url::join(&c.listen_peer_urls) == "http://localhost:2380"

@@ -16,6 +16,7 @@ use engine::request::AlarmKind;
 use futures_lite::future;
 use service::RootCheck;
 use service::http::endpoints::{Cluster, Probe, Versions};
+use service::http::loopback::LoopbackPolicy;
 use service::http::serve::{self, ProbeError};
 use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
 
@@ -23,6 +24,7 @@ use super::gateway::GatewayHost;
 use super::status::StatusSource;
 use crate::conn::ConnectionHandler;
 use crate::context::LoopState;
+use crate::runtime::Stream;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::ReplicaStatus;
 use crate::version;
@@ -47,6 +49,7 @@ pub(crate) struct ProbeTimeouts {
 pub(crate) struct HttpSettings {
     /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
     pub gateway_request_bytes_max: Option<usize>,
+    pub loopback: Arc<LoopbackPolicy>,
     pub status: Arc<StatusSource>,
     pub timeouts: ProbeTimeouts,
 }
@@ -61,7 +64,7 @@ impl HttpSettings {
     ) -> HealthProbes<H> {
         let host =
             GatewayHost { handler: Rc::clone(handler), remote, common_name: common_name.map(Rc::from) };
-        HealthProbes { host, settings: self.clone() }
+        HealthProbes { host, settings: self.clone(), is_plain_loopback: false }
     }
 }
 
@@ -77,6 +80,15 @@ pub(crate) struct HealthProbes<H> {
     /// Opens the local calls of the requests, and runs their background work.
     pub(super) host: GatewayHost<H>,
     settings: HttpSettings,
+    is_plain_loopback: bool,
+}
+
+impl<H> HealthProbes<H> {
+    /// Applies the [`LoopbackPolicy`] if `stream`, the connection of these endpoints, is local and has no TLS.
+    pub(crate) fn on_stream(self, stream: &Stream) -> HealthProbes<H> {
+        let is_loopback = self.host.remote.is_some_and(|remote| remote.ip().is_loopback());
+        HealthProbes { is_plain_loopback: is_loopback && !matches!(stream, Stream::Tls(_)), ..self }
+    }
 }
 
 impl<H: ConnectionHandler> HealthProbes<H> {
@@ -193,6 +205,10 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
 
     fn gateway_len_max(&self) -> Option<usize> {
         self.settings.gateway_request_bytes_max
+    }
+
+    fn loopback_policy(&self) -> Option<&LoopbackPolicy> {
+        self.is_plain_loopback.then_some(&*self.settings.loopback)
     }
 
     fn host(&self) -> GatewayHost<H> {

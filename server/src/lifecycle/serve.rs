@@ -22,7 +22,8 @@ use super::greeting::greeting;
 use super::listeners::{BoundListener, ListenAddress, ListenGuard, stop_while_gone};
 use super::reopen::Reopener;
 use super::settings::{
-    client_memory, dispatcher_config, gateway_request_bytes_max, http_access, transport_config,
+    client_memory, dispatcher_config, gateway_request_bytes_max, http_access, loopback_policy,
+    transport_config,
 };
 use super::shutdown::{self, ExitReason};
 use super::startup::Prepared;
@@ -96,6 +97,7 @@ pub(super) async fn serve(
         key_prefix_depth: config.key_prefix_depth,
         http: HttpSettings {
             gateway_request_bytes_max: gateway_request_bytes_max(config),
+            loopback: Arc::new(loopback_policy(config)),
             status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
             timeouts: ProbeTimeouts { stuck: limits.stuck_timeout(), request: limits.request_timeout },
         },

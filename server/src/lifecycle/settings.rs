@@ -14,6 +14,7 @@ use net::gocompat::url::Url;
 use net::grpc;
 use peer::connections::Timeouts;
 use service::http::access::AccessPolicy;
+use service::http::loopback::LoopbackPolicy;
 use service::jwt::Jwt;
 use storage::wal;
 use tuning::probe::memory::MemoryLimits;
@@ -259,12 +260,23 @@ pub(super) fn transport_config(
 
 /// Returns the `Host` and CORS rules for HTTP requests on a client port.
 pub(super) fn http_access(config: &Config, is_tls: bool) -> AccessPolicy {
-    // An empty list stands for `*`.
-    let names = |list: &AllowList| match list {
+    AccessPolicy { hosts: listed(&config.host_whitelist), tls: is_tls, origins: listed(&config.cors) }
+}
+
+/// Returns the names under which a web page may use the member over a loopback connection without TLS.
+pub(super) fn loopback_policy(config: &Config) -> LoopbackPolicy {
+    let urls = config.advertise_client_urls.iter().chain(&config.initial_advertise_peer_urls);
+    let advertised = urls.map(Url::host).filter(|host| !host.is_empty()).map(str::to_owned);
+    let hosts = advertised.chain(config.whitelisted_hosts.iter().cloned()).collect();
+    LoopbackPolicy { hosts, origins: listed(&config.cors) }
+}
+
+/// Returns the names in `list`. An empty result stands for `*`.
+fn listed(list: &AllowList) -> Vec<String> {
+    match list {
         AllowList::Any => Vec::new(),
         AllowList::Only(names) => names.clone(),
-    };
-    AccessPolicy { hosts: names(&config.host_whitelist), tls: is_tls, origins: names(&config.cors) }
+    }
 }
 
 fn url_strings(urls: &[Url]) -> Vec<String> {

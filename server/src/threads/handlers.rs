@@ -48,7 +48,8 @@ impl ConnectionHandler for ReplicaHandler {
 
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         let SniffedConn { stream, remote, port, head, deadline } = conn;
-        let probes = self.http.probes(self, remote, self.connections.certificate_user(&stream));
+        let probes =
+            self.http.probes(self, remote, self.connections.certificate_user(&stream)).on_stream(&stream);
         http1::serve(stream, head, deadline, &self.connections.client_sockets, &port, &probes).await
     }
 
@@ -99,7 +100,8 @@ impl ConnectionHandler for FrontendHandler {
 
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         let SniffedConn { stream, remote, port, head, deadline } = conn;
-        let probes = self.http.probes(self, remote, self.connections.certificate_user(&stream));
+        let probes =
+            self.http.probes(self, remote, self.connections.certificate_user(&stream)).on_stream(&stream);
         http1::serve(stream, head, deadline, &self.connections.client_sockets, &port, &probes).await
     }
 

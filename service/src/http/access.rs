@@ -54,7 +54,7 @@ impl<'a> Initiator<'a> {
 }
 
 /// Compares two origins. A browser leaves out the default port, while `--cors` requires it.
-fn is_same_origin(first: &str, second: &str) -> bool {
+pub(super) fn is_same_origin(first: &str, second: &str) -> bool {
     fn split(origin: &str) -> Option<(&str, &str)> {
         let (scheme, host) = origin.split_once("://")?;
         let default_port = match scheme {
@@ -110,7 +110,7 @@ fn is_allowed(list: &[String], name: &str) -> bool {
 }
 
 /// Strips the port from `host`. The brackets of an IPv6 address are stripped only if a port follows.
-fn hostname(host: &str) -> &str {
+pub(super) fn hostname(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) if name.starts_with('[') && name.ends_with(']') => &name[1..name.len() - 1],
         Some((name, _)) if !name.contains([':', '[', ']']) => name,

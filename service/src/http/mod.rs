@@ -7,7 +7,7 @@
 //!
 //! The handlers are [`endpoints`] for health, version and metrics, [`gateway`] for the JSON API under `/v3/`,
 //! [`status`] for the status page, and [`peer`] for the peer port. [`access`] checks the `Host` and `Origin`
-//! headers on the client port. `path.rs` normalizes request paths.
+//! headers on the client port, and [`loopback`] on local connections to any port. `path.rs` normalizes request paths.
 
 pub mod access;
 pub mod body;
@@ -16,6 +16,7 @@ mod checks;
 pub mod endpoints;
 pub mod gateway;
 pub mod io;
+pub mod loopback;
 mod path;
 pub mod peer;
 mod router;

@@ -28,6 +28,7 @@ use super::charge::{RequestCall, WorkMeter, wait_for_turn};
 use super::endpoints::{Port, Probe, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, websocket};
 use super::io::Rewind;
+use super::loopback::LoopbackPolicy;
 use super::path;
 use super::router::{self, Http2Body, RequestBody};
 use super::status::StatusBackend;
@@ -70,6 +71,12 @@ pub trait HttpBackend {
 
     /// Returns the maximum body size of a gateway request in bytes, or `None` if the gateway is disabled.
     fn gateway_len_max(&self) -> Option<usize>;
+
+    /// Returns the rule for host names, if the connection comes from a loopback address and has no TLS. Such a
+    /// connection carries HTTP requests only over HTTP/1.
+    fn loopback_policy(&self) -> Option<&LoopbackPolicy> {
+        None
+    }
 
     /// Returns a handle to the environment of the JSON gateway.
     fn host(&self) -> Self::Host;
@@ -156,7 +163,9 @@ async fn respond<N: HttpBackend>(
         initiator: Initiator::from_headers(&head.headers),
         accept_encoding: header(ACCEPT_ENCODING).unwrap_or_default(),
     };
-    if websocket::is_requested(&head.headers)
+    let admitted = backend.loopback_policy().map_or(Ok(()), |policy| policy.check(&request, port));
+    if admitted.is_ok()
+        && websocket::is_requested(&head.headers)
         && let Some((access, len_max)) = router::gateway_access(&request, port, backend.gateway_len_max())
     {
         let request = Request { path: &path::decode(request.path), ..request };
@@ -171,7 +180,10 @@ async fn respond<N: HttpBackend>(
     let mut body =
         Http1Body { incoming, on_phase: &**on_phase, is_skippable: !is_withheld, has_ended: false };
     let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
-    let response = router::respond(&call, &request, header, &mut body, port, backend).await;
+    let response = match admitted {
+        Ok(()) => router::respond(&call, &request, header, &mut body, port, backend).await,
+        Err(rejection) => GatewayResponse::Complete(rejection),
+    };
     let is_reusable = body.skip_rest(&call).await;
     let (response, parts) =
         ResponseBody::split(call.finish(response)).ok_or(io::ErrorKind::ConnectionAborted)?;

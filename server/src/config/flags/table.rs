@@ -314,7 +314,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              the health, version, metrics and debug endpoints."),
         define("host-whitelist", Set, "*", Supported,
             "Comma-separated host names that are accepted in the Host header of HTTP requests without TLS. \
-             * allows all names."),
+             * allows all names, except that a web page on this host needs an IP address, localhost, an \
+             advertised name, or one that is listed beside the *."),
     ]),
     ("Auth", &[
         define("auth-token", Text, "simple", Supported,

@@ -54,6 +54,11 @@ pub fn is_page_file(path: &str) -> bool {
     ASSETS.iter().any(|asset| asset.path == path)
 }
 
+/// Returns whether a `GET` of `path` returns data about the member.
+pub(super) fn is_data(path: &str) -> bool {
+    matches!(path, DATA_PATH | HEALTH_PATH | CONFIG_PATH)
+}
+
 /// Maximum size of a request body, in bytes. A larger one gets a 413 response.
 pub const BODY_BYTES_MAX: usize = 4 << 10;
 
