@@ -46,6 +46,7 @@ impl Evidence {
             | FileName::WalManifestCopy(_)
             | FileName::Reserve
             | FileName::Quarantine
+            | FileName::Purge(_)
             | FileName::Repaired(_)
             | FileName::UnverifiedRepair
             | FileName::UnverifiedImport

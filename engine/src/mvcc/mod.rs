@@ -43,7 +43,7 @@ use storage::pager::page::PageNo;
 
 pub use hash::rows::{BucketRow, BucketScan, RowKey, RowPurpose};
 pub use range_stream::{RangeChunk, RangeStream, RangeSummary};
-pub use reclaim::{Reclaim, ReclaimStats};
+pub use reclaim::{Purge, Reclaim, ReclaimStats};
 pub use scan::KeyScan;
 pub use store::{Store, StoreState, parse_alarm_row};
 pub use view::{KeyVersion, ReadPoint, View};

@@ -23,7 +23,7 @@ use crate::mvcc::history::record::{Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, IndexView, KeyPosition, Root};
-use crate::mvcc::reclaim::{self, Reclaim, ReclaimBudget, ReclaimMode};
+use crate::mvcc::reclaim::{self, Purge, Reclaim, ReclaimBudget, ReclaimMode};
 use crate::mvcc::results::PrevKv;
 use crate::mvcc::view::View;
 use crate::request::{AlarmKind, Put};
@@ -524,6 +524,16 @@ impl<W: WritePages> Store<W> {
     /// Returns the progress and statistics of reclaim.
     pub fn reclaim_state(&self) -> &Reclaim {
         &self.reclaim
+    }
+
+    /// Returns the state of the purge.
+    pub fn purge(&self) -> &Purge {
+        &self.reclaim.purge
+    }
+
+    /// Returns the purge mutably, to request it and to set its limits.
+    pub(crate) fn purge_mut(&mut self) -> &mut Purge {
+        &mut self.reclaim.purge
     }
 
     /// Returns an upper bound on the records that reclaim's current scan has yet to examine, or 0 if no scan

@@ -15,6 +15,7 @@ use crate::caller::{CallId, Caller};
 use crate::error::ApiError;
 use crate::membership::version::TooOld;
 use crate::mvcc::history::HistoryError;
+use crate::types::Revision;
 
 /// The outcome of a call.
 ///
@@ -147,6 +148,10 @@ pub enum Notice {
     Disputed(MemberId),
     /// The member that disputed the founding has been removed, or has joined.
     DisputeEnded,
+    /// The purge waits for free disk space. Each purge produces at most one such notice.
+    PurgePaused,
+    /// No file of the history holds a record that is obsolete at this compaction revision.
+    PurgeCompleted(Revision),
     /// This imported member has voted or followed a leader, so it can no longer be given back to etcd.
     RollbackClosed,
     /// Several attempts to create or remove a marker have failed. They continue

@@ -191,11 +191,11 @@ impl Replica {
     /// Reports the free space in bytes on the disk of the store and on that of the WAL. `None` means that the space
     /// is unknown or unlimited. The driver calls this regularly.
     ///
-    /// A snapshot that needs more than `store_bytes` is refused, and `wal_bytes` limits how much of the WAL is kept
-    /// for lagging followers.
+    /// A snapshot that needs more than `store_bytes` is refused, and a purge waits for enough of them. `wal_bytes`
+    /// limits how much of the WAL is kept for lagging followers.
     pub fn report_free_space(&mut self, store_bytes: Option<u64>, wal_bytes: Option<u64>) {
         self.shared.snapshot_receiver.set_free_bytes(store_bytes);
-        self.retention.set_free_wal_bytes(wal_bytes);
+        self.retention.set_free_bytes(store_bytes, wal_bytes);
     }
 }
 

@@ -328,6 +328,7 @@ impl Replica {
             is_quarantined: self.mode().is_quarantined(),
         };
         self.shared.markers.update(now, state);
+        self.shared.markers.update_purge(self.shared.store.purge().requested());
     }
 
     /// Brings the reads, leases and leader transfers up to date with Raft's current leader.

@@ -17,6 +17,7 @@ use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Owner, Token};
 
 use super::{Fatal, Notice};
 use crate::membership::attributes::{Founding, FoundingId, Origin};
+use crate::types::Revision;
 
 /// How long a member must run without damage until its earlier repairs are forgotten.
 const REPAIR_RECORD_LIFETIME: Duration = Duration::from_secs(3600);
@@ -97,6 +98,12 @@ impl Marker {
         matches!(self.file, FileName::Founding { .. })
     }
 
+    /// Returns the compaction revision if this is the marker of a purge.
+    fn purge(&self) -> Option<Revision> {
+        let FileName::Purge(revision) = self.file else { return None };
+        Some(Revision(i64::try_from(revision).unwrap_or(i64::MAX)))
+    }
+
     fn is_missing(&self) -> bool {
         self.is_wanted && !self.is_durable
     }
@@ -121,6 +128,7 @@ impl Markers {
             matches!(
                 file,
                 FileName::Founding { .. }
+                    | FileName::Purge(_)
                     | FileName::Refounded
                     | FileName::Repaired(_)
                     | FileName::RollbackOpen
@@ -184,6 +192,31 @@ impl Markers {
     /// its old cluster connects, so without the marker it would serve its unrelated data after every restart.
     pub(super) fn mark_refounded(&mut self) {
         self.want(FileName::Refounded);
+    }
+
+    /// Returns the compaction revision up to which a purge has been requested and not completed.
+    pub(super) fn purge(&self) -> Option<Revision> {
+        self.markers.iter().filter(|marker| marker.is_wanted).filter_map(Marker::purge).max()
+    }
+
+    /// Returns whether the request for a purge would not survive a crash yet, unless recording it has failed.
+    pub(super) fn is_recording_purge(&self) -> bool {
+        self.markers
+            .iter()
+            .any(|marker| marker.purge().is_some() && marker.is_missing() && marker.failures == 0)
+    }
+
+    /// Records the compaction revision of the `requested` purge, or that none is left. The marker of an earlier request
+    /// stays until that of the new one is durable.
+    pub(super) fn update_purge(&mut self, requested: Option<Revision>) {
+        let file = requested.map(|revision| FileName::Purge(revision.0.cast_unsigned()));
+        let is_replaced = file.is_none_or(|file| self.has(file));
+        for marker in self.markers.iter_mut().filter(|marker| marker.purge().is_some()) {
+            marker.is_wanted &= marker.is_durable && !is_replaced;
+        }
+        if let Some(file) = file {
+            self.want(file);
+        }
     }
 
     /// Decides from `state` which markers should exist, and allows the retries that are due.
@@ -398,6 +431,23 @@ mod tests {
         let mut fixture = Fixture::new(&[file]);
         let ops = [3_599_999, 3_600_000, 3_600_001].map(|at| fixture.update(at, MarkedState::default()));
         assert_eq!(ops, [vec![], vec![Op::Remove { file }], vec![]]);
+    }
+
+    #[test]
+    fn marker_of_a_purge_stays_until_that_of_a_later_one_is_durable() {
+        let mut fixture = Fixture::new(&[FileName::Purge(5)]);
+        assert_eq!(fixture.markers.purge(), Some(Revision(5)));
+        fixture.markers.update_purge(Some(Revision(9)));
+        assert!(fixture.markers.is_recording_purge());
+        fixture.run(0, MarkedState::default(), |_| Fate::Fails);
+        assert!(!fixture.markers.is_recording_purge(), "a failing disk must not hold up `Defragment`");
+        for (millis, requested, left) in
+            [(0, Some(9), &[5][..]), (1000, Some(9), &[5, 9]), (1000, Some(9), &[9]), (1000, None, &[])]
+        {
+            fixture.markers.update_purge(requested.map(Revision));
+            fixture.update(millis, MarkedState::default());
+            assert_eq!(fixture.files(), left.iter().copied().map(FileName::Purge).collect::<Vec<_>>());
+        }
     }
 
     #[test]

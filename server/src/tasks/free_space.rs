@@ -1,5 +1,5 @@
 //! Tells the replica how much disk space is free, so that it can refuse a snapshot that would not fit, and
-//! does not fill the disk with the WAL that it keeps for followers.
+//! does not fill the disk with a purge or with the WAL that it keeps for followers.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::context::ThreadContext;
 /// The time between two measurements.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Measures the free space in `dir` regularly unless the member leads a cluster of one. Never returns.
+/// Measures the free space in `dir` regularly while the replica needs it. Never returns.
 pub(crate) async fn report(context: Rc<ThreadContext<Replica>>, dir: Arc<DataDir>) {
     let mut due_at = Instant::now();
     loop {
-        if !is_alone(&context.state.borrow().store) && Instant::now() >= due_at {
+        if needs_report(&context.state.borrow().store) && Instant::now() >= due_at {
             due_at = Instant::now() + INTERVAL;
             // Opening the directory can block on a busy disk.
             let dir = Arc::clone(&dir);
@@ -30,6 +30,7 @@ pub(crate) async fn report(context: Rc<ThreadContext<Replica>>, dir: Arc<DataDir
     }
 }
 
-fn is_alone(replica: &Replica) -> bool {
-    replica.raft().is_leader() && replica.raft().conf_state().members().count() == 1
+fn needs_report(replica: &Replica) -> bool {
+    let is_alone = replica.raft().is_leader() && replica.raft().conf_state().members().count() == 1;
+    !is_alone || replica.store().purge().requested().is_some()
 }

@@ -87,6 +87,10 @@ pub(crate) struct ReplicaStatus {
     pub read_bytes: ReadBytes,
     /// `Defragment` calls that are waiting for space to be reclaimed.
     pub defragments_in_flight: usize,
+    /// Whether a purge has been requested and has not completed.
+    pub is_purging: bool,
+    /// The compaction revision that the last completed purge has covered.
+    pub purged_revision: Option<Revision>,
     /// Memory that all threads hold for client connections, in bytes.
     pub client_memory_bytes: usize,
     pub client_memory_limit_bytes: usize,
@@ -111,6 +115,7 @@ impl ReplicaStatus {
         self.compacted_keys += earlier.compacted_keys;
         self.scrub.verified_bytes += earlier.scrub.verified_bytes;
         self.read_bytes += earlier.read_bytes;
+        self.purged_revision = self.purged_revision.or(earlier.purged_revision);
         self.leases_granted += earlier.leases_granted;
         self.leases_revoked += earlier.leases_revoked;
         self.leases_renewed += earlier.leases_renewed;
@@ -166,6 +171,8 @@ impl ReplicaStatus {
             scrub: stats.scrub,
             read_bytes: stats.read_bytes,
             defragments_in_flight: dispatcher.stats().pending_defragments,
+            is_purging: store.purge().requested().is_some(),
+            purged_revision: store.purge().completed(),
             client_memory_bytes: dispatcher.config().client_memory.used_bytes(),
             client_memory_limit_bytes: dispatcher.config().client_memory.limit_bytes(),
             leases_granted: leases.granted,

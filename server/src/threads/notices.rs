@@ -78,6 +78,13 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
         Notice::DisputeEnded => {
             log.info("serving keys again; the member with the earlier data has been removed, or has joined", &[]);
         }
+        Notice::PurgePaused => log.warn(
+            "the purge of compacted values waits for free disk space; it continues when the disk has room",
+            &[],
+        ),
+        Notice::PurgeCompleted(revision) => {
+            log.info("finished purging compacted values from the history", &[("compact-revision", &revision.0)]);
+        }
         Notice::RollbackClosed => {
             log.info("joining a quorum of Kontiki members; etcd's old files are now out of date", &[]);
         }

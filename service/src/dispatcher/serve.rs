@@ -458,6 +458,8 @@ impl CallRunner<'_> {
                 CallState::Concurrency { request_bytes, guard }
             }
             Ok(Action::Defer(Job::Reclaim(compacted))) => {
+                let replica = store.as_replica().expect("the handler of `Defragment` has the replica");
+                replica.retention_mut().request_purge(compacted);
                 CallState::AwaitingReclaim(Box::new(ReclaimWaiter { compacted, response: None, since: now }))
             }
         };

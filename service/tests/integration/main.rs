@@ -34,6 +34,7 @@ mod member_calls;
 mod members;
 mod memory;
 mod node;
+mod purge;
 mod quota;
 mod read_cost;
 mod renewals;

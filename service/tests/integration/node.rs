@@ -549,6 +549,12 @@ impl Node {
         self.disk.list().unwrap().iter().map(|(_, len)| len).sum()
     }
 
+    /// Iterates over all files with their contents.
+    pub(crate) fn files(&mut self) -> impl Iterator<Item = (FileName, &[u8])> {
+        let (files, disk) = (self.disk.list().unwrap(), &self.disk);
+        files.into_iter().map(|(file, _)| (file, disk.content(file).unwrap()))
+    }
+
     /// Returns the total size of the WAL's segments and spares in bytes.
     pub(crate) fn wal_bytes(&mut self) -> u64 {
         let is_wal = |file: &FileName| matches!(file, FileName::Wal(_) | FileName::WalSpare(_));

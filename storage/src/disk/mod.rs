@@ -111,6 +111,8 @@ pub enum FileName {
     Refounded,
     /// The marker that the member's committed entries conflict with its leader's, so that it must not start.
     Diverged,
+    /// The marker that the history must be purged of the records that are obsolete at this compaction revision.
+    Purge(u64),
 }
 
 impl FileName {
@@ -138,6 +140,7 @@ impl FileName {
             FileName::RollbackOpen => "rollback-open".into(),
             FileName::Refounded => "refounded".into(),
             FileName::Diverged => "diverged".into(),
+            FileName::Purge(n) => format!("purge.{n:016x}").into(),
         }
     }
 
@@ -165,6 +168,7 @@ impl FileName {
         };
         match text.rsplit_once('.')? {
             ("repaired", digits) => return number(digits).map(FileName::Repaired),
+            ("purge", digits) => return number(digits).map(FileName::Purge),
             ("wal.manifest", digits) => return number(digits).map(FileName::WalManifestCopy),
             (name @ ("founding" | "restored-founding"), digits) => {
                 return number(digits).map(|id| FileName::Founding { id, is_restored: name != "founding" });
@@ -483,6 +487,7 @@ mod tests {
             FileName::Quarantine,
             FileName::NewIndex,
             FileName::Repaired(2),
+            FileName::Purge(5),
             FileName::WalManifest,
             FileName::WalManifestCopy(3),
             FileName::UnverifiedRepair,

@@ -95,6 +95,7 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
     }
     world.inspect()?;
     world.wait_for_reclaim()?;
+    world.check_purge()?;
     world.inspect()?;
     world.shut_down()?;
     world.open()?;

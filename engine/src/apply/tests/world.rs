@@ -30,7 +30,7 @@ use crate::types::{LeaseId, Seq};
 /// A store on an in-memory disk, with counters for interruptions and cache misses.
 pub(crate) struct World {
     pub store: Store<TestPages>,
-    disk: MemDisk,
+    pub disk: MemDisk,
     pub random: Random,
     /// The maximum budget of a slice.
     slice_max: usize,

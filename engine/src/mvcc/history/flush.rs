@@ -81,6 +81,15 @@ impl WriteQueue {
         self.push(SegmentOp::Remove { segment });
     }
 
+    /// Iterates over the segments whose deletion is queued or in flight.
+    pub(super) fn removals(&self) -> impl Iterator<Item = u64> + '_ {
+        let segment_ops = self.queue.iter().map(|(_, segment_op)| segment_op).chain(self.in_flight.values());
+        segment_ops.filter_map(|segment_op| match segment_op {
+            SegmentOp::Remove { segment } => Some(*segment),
+            _ => None,
+        })
+    }
+
     /// Starts a barrier that makes everything queued so far durable.
     ///
     /// # Panics

@@ -249,6 +249,9 @@ impl History {
         for (segment, len) in check_segments(disk, &files, &rows, mark)? {
             // Bytes after the mark are not wasted, because replay overwrites them.
             history.segments.extend_to(segment, if segment == mark.segment { mark.offset } else { len });
+            if segment == mark.segment && len > mark.offset + u64::from(mark.written) {
+                history.segments.set_stale_tail(segment, len);
+            }
         }
         for info in rows {
             history.register_chunk(info);
@@ -435,14 +438,19 @@ impl History {
     /// segment if needed.
     fn place_chunk(&mut self, region: u64) {
         if self.offset > 0 && self.offset + region > self.config.segment_bytes {
-            let full = std::mem::replace(&mut self.segment, self.next_segment);
-            self.next_segment += 1;
-            self.offset = 0;
-            self.segments.vacate(full);
+            self.end_segment();
         }
         if self.offset == 0 {
             self.write_queue.create(self.segment);
         }
+    }
+
+    /// Makes the next chunk start a new segment. There must be no active chunk.
+    fn end_segment(&mut self) {
+        let full = std::mem::replace(&mut self.segment, self.next_segment);
+        self.next_segment += 1;
+        self.offset = 0;
+        self.segments.vacate(full);
     }
 
     /// Finishes the active chunk, queues the write of its remaining bytes, and adds it to the directory.

@@ -5,6 +5,7 @@
 //! numbers when a chunk is rewritten, so the index and the version chains need no update. Rewritten chunks
 //! are appended to their own segment files, separate from those that receive new writes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -294,6 +295,55 @@ impl History {
     pub fn is_append_target(&self, segment: u64) -> bool {
         segment == self.segment
             || self.rewrites.next_location.is_some_and(|(location, _)| location == segment)
+    }
+
+    /// Returns the segments whose files hold, or are about to hold, a record that has been counted as obsolete or
+    /// data that is no longer in use.
+    pub(crate) fn segments_with_obsolete_data(&self) -> BTreeSet<u64> {
+        let counted = self.records.chunks().filter(|info| info.obsolete > 0).map(|info| info.segment);
+        let active = (self.rewrites.active_obsolete > 0).then_some(self.segment);
+        counted
+            .chain(active)
+            .chain(self.segments.with_unused_data())
+            .chain(self.unreferenced_segments())
+            .collect()
+    }
+
+    /// Makes new and rewritten chunks go to files other than `segments`, so that those can be emptied. Returns the first
+    /// sequence number of the active chunk if that had to be finished.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a transaction is open.
+    pub(crate) fn stop_appending_to(&mut self, segments: &BTreeSet<u64>) -> Option<Seq> {
+        assert!(!self.in_transaction, "cannot end a segment inside a transaction");
+        if let Some((segment, _)) =
+            self.rewrites.next_location.take_if(|(segment, _)| segments.contains(segment))
+        {
+            self.segments.vacate(segment);
+        }
+        if !segments.contains(&self.segment) {
+            return None;
+        }
+        let first = self.records.active.as_ref().map(|active| active.table().first_seq());
+        self.finish_active();
+        self.end_segment();
+        first
+    }
+
+    /// Returns the total size in bytes of the finished chunks in `segment`, or `None` if it is not in use.
+    pub(crate) fn used_bytes(&self, segment: u64) -> Option<u64> {
+        self.segments.used_bytes(segment)
+    }
+
+    /// Returns whether `segment` has been emptied, but its file still exists.
+    pub(crate) fn is_being_deleted(&self, segment: u64) -> bool {
+        self.segments.waiting().chain(self.unreferenced_segments()).any(|empty| empty == segment)
+    }
+
+    /// Iterates over the segments that no checkpoint references, and whose deletion has not completed.
+    fn unreferenced_segments(&self) -> impl Iterator<Item = u64> + '_ {
+        self.rewrites.deletable_segments.iter().copied().chain(self.write_queue.removals())
     }
 
     /// Replaces the chunks whose first sequence numbers are in `first..=last` with `packed`, and queues its

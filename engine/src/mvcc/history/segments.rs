@@ -40,6 +40,8 @@ pub(super) struct SegmentTable {
     pinned: Vec<u64>,
     /// Segments released by the newest durable checkpoint. The previous checkpoint may still reference them.
     held: Vec<u64>,
+    /// The segment and the length in bytes of the file that was active before a crash, if it has data after the checkpoint.
+    stale_tail: Option<(u64, u64)>,
 }
 
 impl SegmentTable {
@@ -63,6 +65,32 @@ impl SegmentTable {
     pub(super) fn extend_to(&mut self, segment: u64, end: u64) {
         let usage = self.usage.entry(segment).or_default();
         usage.end = usage.end.max(end);
+    }
+
+    /// Notes that an earlier process has written `segment` up to `len` bytes, which is beyond the checkpoint.
+    ///
+    /// Replay may pack the same records more tightly, and then leaves old copies of them at the end of the file.
+    pub(super) fn set_stale_tail(&mut self, segment: u64, len: u64) {
+        self.stale_tail = Some((segment, len));
+    }
+
+    /// Iterates over the segments whose files have data that belongs to no chunk in use, including the empty ones.
+    pub(super) fn with_unused_data(&self) -> impl Iterator<Item = u64> + '_ {
+        let has_unused_data = |(segment, usage): &(u64, SegmentUsage)| {
+            usage.bytes < usage.end
+                || self.stale_tail.is_some_and(|(stale, len)| stale == *segment && usage.end < len)
+        };
+        self.usage().filter(has_unused_data).map(|(segment, _)| segment).chain(self.waiting())
+    }
+
+    /// Iterates over the empty segments that wait for a checkpoint.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = u64> + '_ {
+        self.vacated.iter().chain(&self.pinned).chain(&self.held).copied()
+    }
+
+    /// Returns the total size in bytes of the chunks in `segment`, or `None` if it is not in use.
+    pub(super) fn used_bytes(&self, segment: u64) -> Option<u64> {
+        self.usage.get(&segment).map(|usage| usage.bytes)
     }
 
     /// Accounts for the removal of a chunk that was added before.
@@ -158,6 +186,17 @@ mod tests {
         segments.on_pinned();
         assert_eq!(segments.on_durable(), [2]);
         assert!(!segments.is_waiting());
+    }
+
+    #[test]
+    fn removed_chunks_and_the_tail_of_a_crash_count_as_unused_data() {
+        let mut segments = SegmentTable::opened(vec![7]);
+        [info(1, 0), info(2, 0), info(2, 4096), info(3, 0)].iter().for_each(|info| segments.add(info));
+        segments.remove(&info(2, 0));
+        segments.set_stale_tail(3, 8192);
+        assert_eq!(segments.with_unused_data().collect::<Vec<_>>(), [2, 3, 7]);
+        segments.add(&info(3, 4096));
+        assert_eq!(segments.with_unused_data().collect::<Vec<_>>(), [2, 7], "the tail has been overwritten");
     }
 
     #[test]

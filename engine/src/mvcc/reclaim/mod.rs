@@ -37,6 +37,11 @@
 //! Reclaim also keeps the [hash parts](crate::mvcc::hash::parts) in the index up to date (`parts`), because that
 //! needs the same budget, the same loads, and the results of each rewrite.
 //!
+//! # Purging
+//!
+//! On request, reclaim also removes the obsolete records that are not worth a rewrite (`purge`). That frees little
+//! space, so it comes last, and [`Reclaim::is_done`] ignores it.
+//!
 //! # Consistency
 //!
 //! Reclaim is local to a member, and no response to a write depends on how far it has progressed. The
@@ -49,6 +54,7 @@
 mod choose;
 mod mark;
 mod parts;
+mod purge;
 mod rewrite;
 
 #[cfg(test)]
@@ -66,10 +72,13 @@ use crate::mvcc::index::table::Table;
 use crate::types::{Revision, Seq};
 use mark::ObsoleteScan;
 use parts::PartWriter;
+use purge::PurgeStep;
 use rewrite::Rewrite;
 
 pub(crate) use choose::ReclaimMode;
 pub(crate) use parts::PARTS_ROW;
+pub use purge::Purge;
+pub(crate) use purge::PurgeLimits;
 pub(crate) use rewrite::is_record_needed;
 
 /// The key under which [`Table::Misc`] stores the [`ReclaimCheckpoint`].
@@ -142,6 +151,9 @@ pub struct Reclaim {
     marked: Revision,
     scan: Option<ObsoleteScan>,
     rewrite: Option<Rewrite>,
+    /// Whether `rewrite` belongs to the purge.
+    is_purge_rewrite: bool,
+    pub(super) purge: Purge,
     parts: PartWriter,
     /// First sequence numbers of the chunks that are selected for rewriting.
     selected: BTreeSet<Seq>,
@@ -205,6 +217,8 @@ impl Reclaim {
             mode: ReclaimMode::Eager,
             scan: saved.scan.map(|(watermark, next)| ObsoleteScan::resumed(watermark, next)),
             rewrite: None,
+            is_purge_rewrite: false,
+            purge: Purge::default(),
             parts: PartWriter::new(Seq(0)),
             selected: BTreeSet::new(),
             finished_early: None,
@@ -236,6 +250,11 @@ impl Reclaim {
         !self.parts.is_saved() && !self.has_parts_to_write(history)
     }
 
+    /// Returns whether `Reclaim::advance` has work to do for the purge.
+    pub(crate) fn has_purge_work(&self, history: &History) -> bool {
+        self.is_purge_rewrite || self.purge.next_step(history, self.marked).is_some()
+    }
+
     /// Returns the work done since the process started.
     pub fn stats(&self) -> ReclaimStats {
         self.stats
@@ -245,7 +264,8 @@ impl Reclaim {
     ///
     /// Empty segment files may still be waiting for checkpoints before they are deleted.
     pub fn is_done(&self, watermark: Revision) -> bool {
-        let idle = self.scan.is_none() && self.rewrite.is_none() && self.dirty.is_empty();
+        let is_rewriting = self.rewrite.is_some() && !self.is_purge_rewrite;
+        let idle = self.scan.is_none() && !is_rewriting && self.dirty.is_empty();
         self.marked >= watermark && idle && self.has_nothing_to_rewrite()
     }
 
@@ -282,18 +302,16 @@ impl Reclaim {
             if self.dirty.len() >= DIRTY_MAX {
                 self.write_row(index, history)?;
                 budget.steps -= 1;
-            } else if let Some(rewrite) = &mut self.rewrite {
-                if rewrite.advance(index, history, &mut self.selected, budget)? {
-                    let rewrite = self.rewrite.take().expect("the rewrite has just finished");
-                    self.stats.rewritten_bytes += rewrite.source_bytes();
-                    self.dirty.extend(rewrite.finish(history));
-                }
+            } else if self.rewrite.is_some() {
+                self.advance_rewrite(index, history, budget)?;
             } else if without_parts.is_some_and(|chunk| !chunk.is_cold) {
                 self.stats.part_steps += u64::from(self.parts.write_row(index, history, budget)?);
             } else if self.scan.is_some() {
                 self.mark(index, history, budget)?;
             } else if watermark > self.marked {
                 self.scan = Some(ObsoleteScan::begin(history, self.marked, watermark)?);
+            } else if self.selected.first().is_some_and(|first| history.is_unwritten(*first)) {
+                return Ok(false);
             } else if let Some(first) = self.selected.pop_first() {
                 self.rewrite = Some(Rewrite::begin(history, first, self.marked)?);
             } else if !self.has_nothing_to_rewrite() {
@@ -308,12 +326,59 @@ impl Reclaim {
             } else if !self.dirty.is_empty() {
                 self.write_row(index, history)?;
                 budget.steps -= 1;
+            } else if let Some(step) = self.purge.next_step(history, self.marked) {
+                budget.steps -= 1;
+                if !self.advance_purge(step, history)? {
+                    return Ok(false);
+                }
             } else if let Some(chunk) = without_parts {
                 budget.bytes -= i64::from(chunk.info.region) * (1 + READ_AHEAD_CHUNKS as i64);
                 self.stats.part_steps += u64::from(self.parts.write_row(index, history, budget)?);
             } else {
                 return Ok(false);
             }
+        }
+        Ok(true)
+    }
+
+    /// Continues the rewrite in progress, and replaces its chunks if it is complete.
+    fn advance_rewrite<W: WritePages>(
+        &mut self,
+        index: &mut Index<W>,
+        history: &mut History,
+        budget: &mut ReclaimBudget,
+    ) -> Result<(), CacheMiss> {
+        let rewrite = self.rewrite.as_mut().expect("a rewrite is in progress");
+        let candidates = if self.is_purge_rewrite { &mut self.purge.chunks } else { &mut self.selected };
+        if rewrite.advance(index, history, candidates, budget)? {
+            let rewrite = self.rewrite.take().expect("the rewrite has just finished");
+            self.stats.rewritten_bytes += rewrite.source_bytes();
+            self.dirty.extend(rewrite.finish(history));
+            if !std::mem::take(&mut self.is_purge_rewrite) {
+                // The rewrite may have moved or merged chunks that the purge has listed.
+                self.purge.chunks.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes one step of the purge. Returns `false` if that has to wait for a chunk write.
+    fn advance_purge(&mut self, step: PurgeStep, history: &mut History) -> Result<bool, CacheMiss> {
+        match step {
+            PurgeStep::Begin => {
+                // A chunk that is finished early counts with its full size. Its rewrite is therefore ordinary work,
+                // for which the quota and `Defragment` wait.
+                if let Some(first) = self.purge.begin(history, self.marked) {
+                    self.selected.insert(first);
+                    self.exhausted_in = None;
+                }
+            }
+            PurgeStep::Copy(segment) => {
+                let Some(first) = self.purge.take_chunk(history, segment) else { return Ok(false) };
+                self.rewrite = Some(Rewrite::begin(history, first, self.marked)?);
+                self.is_purge_rewrite = true;
+            }
+            PurgeStep::Continue => self.purge.next_segment(),
         }
         Ok(true)
     }

@@ -5,8 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use storage::disk::Disk;
+
 use super::*;
 use crate::apply::tests::world::World;
+use crate::mvcc::history::record::{ALIGN, Record};
 use crate::request::{Compact, DeleteRange, KeyRange, Op, Put, Txn, Write};
 
 /// One version of a key in the model.
@@ -220,6 +223,68 @@ fn reclaim_drops_only_obsolete_records() {
         sum.obsolete_records > 1000 && sum.removed_keys > 100 && sum.rewritten_bytes > 100 << 12,
         "{sum:?}"
     );
+}
+
+/// Runs one step of reclaim with its writes, and then a checkpoint as far as the history sees it.
+fn reclaim_and_checkpoint(world: &mut World, watermark: Revision) {
+    let steps = 1 + world.random.below(30) as u32;
+    reclaim(world, watermark, steps);
+    world.drive_history();
+    world.store.history_mut().on_checkpoint_pinned();
+    world.store.history_mut().on_checkpoint_durable();
+}
+
+/// Returns the records that are anywhere in the files, whether or not a chunk in use holds them.
+fn records_in_files(world: &mut World) -> BTreeSet<Seq> {
+    let mut found = BTreeSet::new();
+    for (file, _) in world.disk.list().unwrap() {
+        let bytes = world.disk.content(file).unwrap();
+        let records = (0..bytes.len()).step_by(ALIGN).filter_map(|at| Record::parse(&bytes[at..]).ok());
+        found.extend(records.map(|record| record.seq()));
+    }
+    found
+}
+
+/// Writes, compactions, ordinary reclaim and further requests all go on during the purges.
+#[test]
+fn completed_purge_leaves_no_obsolete_record_in_any_file() {
+    for seed in 0..12 {
+        let (evict, resident) = if seed % 2 == 0 { (3, 0) } else { (0, 1 << 30) };
+        let mut world = World::with_chunks(seed, 30, evict, resident, 4096);
+        let (mut model, mut watermark) = (Model::default(), Revision::NEVER_COMPACTED);
+        world
+            .store
+            .purge_mut()
+            .set_limits(PurgeLimits { room_bytes: Some(u64::MAX), is_reclaim_awaited: false });
+        for round in 0..300 {
+            write(&mut world, 400);
+            let key = format!("j{round}");
+            world.run(&Write::Put(Put { key: key.as_bytes(), value: &[7; 300], ..Put::default() })).unwrap();
+            model.sync(&mut world);
+            if world.random.below(15) == 0 {
+                // The watermark lags, as if a reader had pinned the previous compaction.
+                watermark = world.store.compacted();
+                let revision = world.store.applied_revision();
+                compact(&mut world, revision);
+                world.store.purge_mut().request(if round % 3 == 0 { revision } else { watermark });
+                world.store.set_reclaim_mode([ReclaimMode::Lazy, ReclaimMode::Eager][round % 2]);
+            }
+            let count = world.store.purge().completed_count();
+            (0..3).for_each(|_| reclaim_and_checkpoint(&mut world, watermark));
+            if world.store.purge().completed_count() > count {
+                let purged = world.store.purge().completed().unwrap();
+                assert!(purged <= watermark.max(Revision(0)), "seed {seed}: {purged} passes {watermark}");
+                let left =
+                    records_in_files(&mut world).into_iter().find(|seq| model.is_obsolete(*seq, purged));
+                assert_eq!(left, None, "seed {seed}, purged at {purged}");
+            }
+        }
+        assert!(world.store.purge().completed_count() > 2, "seed {seed}");
+        for (&seq, version) in model.0.iter().filter(|(seq, _)| !model.is_obsolete(**seq, watermark)) {
+            let found = world.read(|view| Ok(view.history.record(seq)?.map(|record| record.wire().to_vec())));
+            assert_eq!(found.as_ref(), Some(&version.wire), "seed {seed}, record {seq}");
+        }
+    }
 }
 
 /// Overwrites random keys and compacts often. Returns the live bytes that reclaim copied per byte written, once

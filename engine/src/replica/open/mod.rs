@@ -410,6 +410,9 @@ fn start(
     if is_repaired {
         replica.integrity.verify_repair();
     }
+    if let Some(revision) = replica.shared.markers.purge() {
+        replica.shared.store.purge_mut().request(revision);
+    }
     replica.update_markers(now);
     // The rollback stays open until the replica runs, because the start may still fail. The replica also
     // retries the operations that fail here, so a full disk does not keep the member from starting.

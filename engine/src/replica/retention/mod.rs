@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `checkpoint` | make the index durable, so that old WAL segments can be released |
 //! | `reclaim` | free the data that compactions have made obsolete |
+//! | `purge` | limit the purge to the free disk space, and report its end |
 //! | `wal` | compact the Raft log, and keep the WAL that lagging followers need |
 //! | `wal_target` | size the WAL by the store |
 //! | `trim_memory` | return unused memory to the operating system |
@@ -12,6 +13,7 @@
 //! [`storage::sched`] grants to the maintenance class.
 
 pub(super) mod checkpoint;
+mod purge;
 mod reclaim;
 mod trim_memory;
 mod wal;
@@ -32,6 +34,7 @@ use super::{Config, Event, Fatal, Notice, WritableStore};
 use crate::request::AlarmKind;
 use crate::types::Revision;
 use checkpoint::{CheckpointJob, CheckpointStatus, Checkpointer, Urgency, WriteTotals};
+use purge::PurgeMonitor;
 use reclaim::{ReclaimInput, ReclaimTask};
 use trim_memory::MemoryTrimmer;
 use wal::WalRetention;
@@ -42,6 +45,7 @@ use wal_target::WalTarget;
 pub(super) struct Retention {
     checkpointer: Checkpointer,
     reclaim: ReclaimTask,
+    purge: PurgeMonitor,
     wal: WalRetention,
     wal_target: WalTarget,
     trimmer: MemoryTrimmer,
@@ -53,6 +57,7 @@ impl Retention {
         Retention {
             checkpointer: Checkpointer::new(config, checkpointed),
             reclaim: ReclaimTask::new(config.reclaim_bytes_per_second),
+            purge: PurgeMonitor::default(),
             wal: WalRetention::new(config, LogIndex(checkpointed.index)),
             wal_target: WalTarget::new(config, now),
             trimmer: MemoryTrimmer::new(now, config.trim_interval),
@@ -88,9 +93,11 @@ impl Retention {
             space_needs_checkpoint: space.needs_checkpoint(),
         };
         let SharedState { scheduler, store, loader, views, .. } = shared;
+        self.purge.limit(space.is_scarce() || space.is_disk_full(), self.reclaim.is_awaited(), store);
         if self.reclaim.poll(now, input, scheduler, store, loader, views)? && shared.publish()? {
             self.reclaim.on_published(&shared.store);
         }
+        self.purge.observe(&shared.store);
         if shared.applies.is_fully_published()
             && self.trimmer.is_due(now)
             && shared.scheduler.try_run(Task::Trim)
@@ -229,9 +236,11 @@ impl Retention {
         self.wal.apply(needed, space.is_scarce() || space.is_disk_full(), raft, log.wal_mut());
     }
 
-    /// Records the free space on the disk of the WAL, in bytes. `None` means that it is unknown or unlimited.
-    pub(super) fn set_free_wal_bytes(&mut self, free_bytes: Option<u64>) {
-        self.wal.set_free_bytes(free_bytes);
+    /// Records the free space in bytes on the disk of the store and on that of the WAL. `None` means that it is unknown
+    /// or unlimited.
+    pub(super) fn set_free_bytes(&mut self, store_bytes: Option<u64>, wal_bytes: Option<u64>) {
+        self.purge.set_free_bytes(store_bytes);
+        self.wal.set_free_bytes(wal_bytes);
     }
 
     /// Returns whether the writes outrun reclaim or the checkpoints, so that they should be delayed.
@@ -273,7 +282,7 @@ impl Retention {
     }
 
     pub(super) fn poll_notice(&mut self) -> Option<Notice> {
-        self.wal.poll_notice()
+        self.wal.poll_notice().or_else(|| self.purge.poll_notice())
     }
 }
 
@@ -309,6 +318,15 @@ impl RetentionHandle<'_> {
         self.shared.needs_iteration |= self.retention.reclaim.urgent_compaction() < Some(revision);
         self.retention.reclaim.expedite(revision, &mut self.shared.store);
         self.retention.report_backlog(self.shared);
+    }
+
+    /// Starts a [purge](crate::mvcc::Purge) of all records that the compaction at `revision` has made obsolete. It runs
+    /// in the background, goes on after a restart, and ends with [`Notice::PurgeCompleted`].
+    pub fn request_purge(&mut self, revision: Revision) {
+        let SharedState { store, markers, needs_iteration, .. } = &mut *self.shared;
+        self.retention.purge.request(revision, store);
+        markers.update_purge(store.purge().requested());
+        *needs_iteration = true;
     }
 }
 

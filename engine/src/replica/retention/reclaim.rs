@@ -151,6 +151,11 @@ impl ReclaimTask {
         self.is_awaited || self.is_short_of_space
     }
 
+    /// Returns whether a client has asked for the space of a compaction since the last poll, or still lacks it.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
     pub(super) fn on_loaded(&mut self) {
         self.blocked = false;
     }
@@ -222,7 +227,8 @@ impl ReclaimTask {
         self.update_mode(&input, store);
         let state = store.reclaim_state();
         let is_freeing = !state.is_done(limit);
-        self.unfinished = is_freeing || state.has_parts_to_write(store.history());
+        let is_only_purging = !is_freeing && state.has_purge_work(store.history());
+        self.unfinished = is_freeing || is_only_purging || state.has_parts_to_write(store.history());
         if !self.unfinished {
             self.last_seq = store.history().records().last_seq().0;
             return Ok(false);
@@ -235,8 +241,8 @@ impl ReclaimTask {
             return Ok(false);
         }
 
-        scheduler
-            .assist(share.saturating_mul(self.speedup as u32 - 1).saturating_add(self.assist_steps(store)));
+        let assist = share.saturating_mul(self.speedup as u32 - 1).saturating_add(self.assist_steps(store));
+        scheduler.assist(if is_only_purging { 0 } else { assist });
         assert!((1..=SPEEDUP_MAX).contains(&self.speedup), "the speedup is {}", self.speedup);
         assert!(
             limit <= store.published_state().compacted,

@@ -325,6 +325,7 @@ impl SpaceHandle<'_> {
 
     /// Returns the outcome of a `Defragment` call that began at `started_at`, when the newest compaction was at
     /// `compacted`. The call succeeds once reclaim has freed everything up to there, whatever the quota and the alarms.
+    /// It does not wait for the purge, except that the request for that must be durable.
     ///
     /// # Errors
     ///
@@ -342,7 +343,9 @@ impl SpaceHandle<'_> {
             let is_stalled = space.progress.is_stalled(now, started_at, DEFRAGMENT_STALL_TIMEOUT);
             return if is_stalled { Poll::Ready(Err(ApiError::DiskStillFull)) } else { Poll::Pending };
         }
-        if !store.is_reclaimed(compacted) {
+        // The beginning of a purge enlarges the history for a moment, which the caller should not see.
+        let is_starting_purge = self.shared.markers.is_recording_purge() || store.purge().is_about_to_begin();
+        if !store.is_reclaimed(compacted) || is_starting_purge {
             return Poll::Pending;
         }
         if !space.is_scarce() {

@@ -372,6 +372,11 @@ metrics! {
              reclaimed, and do not block other requests.";
         defragments_in_flight: OptionalGauge, "etcd_disk_defrag_inflight",
             "Number of Defragment calls in progress.";
+        purge_in_progress: OptionalGauge, "kontiki_purge_in_progress",
+            "1 from a Defragment call until the compacted values are gone from the history's files, and otherwise 0.";
+        purge_last_revision: OptionalGauge, "kontiki_purge_last_completed_revision",
+            "Compaction revision up to which the last purge has removed compacted values. Omitted until a purge has \
+             completed since the member started.";
         quota_backend_bytes: OptionalGauge, "etcd_server_quota_backend_bytes",
             "Storage quota in bytes. Omitted if there is no quota.";
         db_total_size: OptionalGauge, "etcd_mvcc_db_total_size_in_bytes",
@@ -546,6 +551,8 @@ impl Metrics {
         self.quota_backend_bytes.set_or_omit(status.quota_bytes.map(|bytes| bytes as f64));
         self.shedding.set_flag(status.shedding.is_some());
         self.defragments_in_flight.set(status.defragments_in_flight as f64);
+        self.purge_in_progress.set_flag(status.is_purging);
+        self.purge_last_revision.set_or_omit(status.purged_revision.map(|revision| revision.0 as f64));
         self.client_memory.set(status.client_memory_bytes as f64);
         self.client_memory_limit.set(status.client_memory_limit_bytes as f64);
         self.put_bytes.set(status.put_bytes as f64);

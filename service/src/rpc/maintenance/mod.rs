@@ -93,6 +93,8 @@ pub(super) fn status(
 /// Handles `Defragment`. Reclaim frees space continuously, so the call only waits until the space of everything
 /// compacted so far has been freed. It waits even if reclaim has finished, because a waiting call makes reclaim
 /// do the work that it has postponed. It fails if the disk is full and reclaim cannot change that.
+///
+/// The call also starts a [purge](engine::mvcc::Purge), for which it does not wait.
 pub(super) fn defragment(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, HandlerStop> {
     replica.auth().check_admin(context.caller.principal())?;
     Ok(Action::Defer(Job::Reclaim(replica.store().published_state().compacted)))

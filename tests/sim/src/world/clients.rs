@@ -94,6 +94,7 @@ impl World {
         };
         self.send_request(client, request);
         self.maybe_send_auth_request()?;
+        self.maybe_request_purge();
         Ok(true)
     }
 

@@ -66,7 +66,7 @@ impl Inspection {
 
 impl World {
     /// Loads the data for a cache miss and waits until it is in memory.
-    fn fetch(&mut self, miss: &CacheMiss) -> Result<(), RunError> {
+    pub(super) fn fetch(&mut self, miss: &CacheMiss) -> Result<(), RunError> {
         let Process { replica, inspection, .. } = self.process();
         inspection.has_succeeded = None;
         replica.fetch(miss, INSPECTION_CALL)?;
@@ -116,7 +116,7 @@ impl World {
     }
 
     /// Processes the next event on any node, and then selects the current node again.
-    fn step_and_reselect(&mut self) -> Result<bool, RunError> {
+    pub(super) fn step_and_reselect(&mut self) -> Result<bool, RunError> {
         let node = self.selected;
         let stepped = self.step();
         self.select_node(node);

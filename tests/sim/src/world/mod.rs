@@ -15,6 +15,7 @@
 //! The submodules add methods to [`World`]:
 //!
 //! - `clients` and `administrator` send key-value requests and auth requests.
+//! - `purge` requests purges, and checks the files that they leave.
 //! - `attacks` runs the hostile clients.
 //! - `scripted` gives the clients of a [fairness run](crate::fairness) access to the threads.
 //! - `replica_thread` and `frontend` are the event loops of a member's threads.
@@ -43,6 +44,7 @@ pub mod hangs;
 pub mod holds;
 mod inspect;
 pub mod members;
+mod purge;
 mod reopen;
 mod replica_thread;
 mod scripted;
@@ -246,6 +248,8 @@ pub struct World {
     service_rng: Pcg,
     hostile: HostileClients,
     administrator: Administrator,
+    /// The generator that decides when to request a purge, if the run has purges.
+    purge_rng: Option<Pcg>,
     /// The numbers of the disk operations that wrote WAL blocks.
     pub wal_writes: Vec<u64>,
     settings: Settings,
@@ -315,6 +319,7 @@ impl World {
             service_rng: Pcg::new(seed ^ 0xe15e),
             hostile: HostileClients::new(seed),
             administrator,
+            purge_rng: purge::generator(seed),
             wal_writes: Vec::new(),
             workload,
             settings,
