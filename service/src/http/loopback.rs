@@ -9,7 +9,7 @@
 //! - It sends none with a `GET` of the page's own site. The status page's data is checked all the same, whereas probes
 //!   and scrapes work under any name.
 
-use std::net::IpAddr;
+use core::net::IpAddr;
 
 use super::access::{hostname, is_same_origin};
 use super::endpoints::{Port, Request, Response};
@@ -47,7 +47,7 @@ impl LoopbackPolicy {
         if is_allowed { Ok(()) } else { Err(Response::text(421, UNKNOWN_HOST)) }
     }
 
-    /// Returns whether `name` is one that no stranger can point at the member.
+    /// Returns whether `name` is one that no web site can point at the member.
     fn is_own_name(&self, name: &str) -> bool {
         let name = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name);
         name.parse::<IpAddr>().is_ok()
