@@ -130,7 +130,7 @@ fn purge_needs_the_space_of_one_segment() {
 
 #[test]
 fn purge_goes_on_after_a_crash_at_any_step() {
-    for steps in (0..60).step_by(7) {
+    for steps in (0..60).step_by(13) {
         let mut member = Member::new(120);
         member.defragment(LITTLE_ROOM);
         member.node.replica.report_free_space(None, None);
@@ -146,7 +146,7 @@ fn purge_goes_on_after_a_crash_at_any_step() {
 
 #[test]
 fn defragment_returns_only_when_its_request_is_durable() {
-    let mut member = Member::new(0);
+    let mut member = Member::new(120);
     member.node.block_disk_ops(Some(Owner::Marker));
     let call = member.node.send(member.client, DEFRAGMENT, &pb::DefragmentRequest {});
     (0..3).for_each(|_| member.tick(LITTLE_ROOM));

@@ -132,26 +132,23 @@ impl Data {
     }
 
     /// Deletes two thirds of the keys and compacts, which makes reclaim start a second history segment.
-    pub(super) fn delete_and_compact(&mut self, address: SocketAddr) -> Result<()> {
+    ///
+    /// Each of the members at `addresses` gets a physical compaction, and thus finishes its reclaim. `Defragment` would
+    /// also purge the first segment, which the older copies of the directories must share with the newer ones.
+    pub(super) fn delete_and_compact(&mut self, addresses: &[SocketAddr]) -> Result<()> {
         for number in (0..KEYS).filter(|number| number % 3 != 0) {
-            self.write(address, &key(number), None, 0)?;
+            self.write(addresses[0], &key(number), None, 0)?;
         }
-        self.compacted = self.revision();
-        retry("compact", address, |client| {
-            let is_repeated = |status: &Status| status.message.contains("compacted");
-            let reply = client.compact(self.compacted, false)?.map(drop);
-            Ok(reply.or_else(|status| if is_repeated(&status) { Ok(()) } else { Err(status) }))
-        })
-    }
-
-    /// Waits until the member at `address` has reclaimed the compacted data.
-    pub(super) fn wait_reclaimed(&self, address: SocketAddr) -> Result<()> {
-        self.hash(address)?;
-        let path = "/etcdserverpb.Maintenance/Defragment";
-        retry::<pb::DefragmentResponse>("defragment", address, |client| {
-            client.call(path, &pb::DefragmentRequest {})
-        })
-        .map(drop)
+        self.compacted = self.revision() - addresses.len() as i64;
+        for &address in addresses {
+            self.compacted += 1;
+            retry("compact", address, |client| {
+                let is_repeated = |status: &Status| status.message.contains("compacted");
+                let reply = client.compact(self.compacted, true)?.map(drop);
+                Ok(reply.or_else(|status| if is_repeated(&status) { Ok(()) } else { Err(status) }))
+            })?;
+        }
+        Ok(())
     }
 
     /// Makes `count` writes to a few keys, so that each has several versions. Some are deletes, and some

@@ -66,7 +66,7 @@ impl Template {
             (0..count).map(|member| Image::capture(&members.member_dir(member))).collect()
         };
         let stop = |members: &mut Members, data: &Data| {
-            (0..count).try_for_each(|member| data.wait_reclaimed(members.client(member)))?;
+            (0..count).try_for_each(|member| data.hash(members.client(member)).map(drop))?;
             members.stop_all()
         };
         members.start_all(FLAGS)?;
@@ -75,7 +75,7 @@ impl Template {
         let older_images = capture(&members)?;
 
         members.start_all(FLAGS)?;
-        data.delete_and_compact(address)?;
+        data.delete_and_compact(&(0..count).map(|member| members.client(member)).collect::<Vec<_>>())?;
         stop(&mut members, &data)?;
         for _ in 0..2 {
             members.start_all(FLAGS)?;
