@@ -27,6 +27,22 @@ pub enum ImportError {
          with `etcdctl member remove` and `etcdctl member add`, or restore a snapshot if it is the only one"
     )]
     Damaged(PathBuf, String),
+    /// A compaction of etcd has removed a version from the database that it should have kept. The other members have
+    /// made the same compaction, so a replacement would not help.
+    #[error(
+        "cannot import etcd's data: {} lacks a version that etcd's last compaction should have kept: {problem}. The \
+         next compaction cures this. With etcd running, wait for it, or run `etcdctl compaction --physical {revision}`, \
+         which discards the older history. Then try again",
+        path.display()
+    )]
+    LostVersion {
+        /// The path of the database.
+        path: PathBuf,
+        /// The description of the change that has no previous version.
+        problem: String,
+        /// The revision of that change.
+        revision: i64,
+    },
     /// A running etcd changed the file during every attempt to read it. This does not indicate damage.
     #[error(
         "cannot check {0}, because etcd kept changing it while it was read; try again when no \

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use datadir::DataDirError;
@@ -56,6 +57,11 @@ impl DatabaseFile {
 
     pub(crate) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.pinned.read_at(&self.file, buffer, offset)
+    }
+
+    /// Returns the inode of the open file, which a defragmentation or a Raft snapshot replaces at its path.
+    pub(crate) fn inode(&self) -> Option<u64> {
+        Some(self.file.metadata().ok()?.ino())
     }
 
     /// Returns whether etcd has committed nothing to the file since it was opened.
@@ -134,6 +140,9 @@ impl DatabaseFile {
     pub(crate) fn error(&self, error: read::Error) -> ImportError {
         let problem = match error {
             read::Error::Corrupt(problem) | read::Error::Inconsistent(problem) => problem,
+            read::Error::LostVersion { problem, revision } => {
+                return ImportError::LostVersion { path: self.path.clone(), problem, revision };
+            }
             error => error.to_string(),
         };
         ImportError::Damaged(self.path.clone(), problem)

@@ -53,6 +53,18 @@ pub enum Error {
     /// contradiction.
     #[error("the snapshot is inconsistent: {0}. Use a snapshot of another member, or an older one")]
     Inconsistent(String),
+    /// A key is changed after the compaction revision, but lacks the version that the compaction should have kept.
+    /// `findings/etcd-compaction-drops-put-after-open-ended-delete.sh` shows how etcd writes such a file.
+    #[error(
+        "the snapshot is inconsistent: {problem}. etcd can lose a version in a compaction. If the cluster is running, \
+         save a new snapshot after a compaction at revision {revision} or later. Otherwise use an older snapshot"
+    )]
+    LostVersion {
+        /// The description of the contradiction.
+        problem: String,
+        /// The revision of the change. A compaction at it makes the lost version obsolete.
+        revision: i64,
+    },
     /// The contents are malformed. The string describes the fault.
     #[error("the snapshot file is corrupt: {0}")]
     Corrupt(String),

@@ -48,8 +48,8 @@ impl<'a> RestorePlan<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Corrupt`] if a page or row cannot be decoded, [`Error::Inconsistent`] if rows
-    /// contradict each other, and [`Error::Disk`] if reading fails.
+    /// Returns [`Error::Corrupt`] if a page or row cannot be decoded, [`Error::Inconsistent`] or
+    /// [`Error::LostVersion`] if rows contradict each other, and [`Error::Disk`] if reading fails.
     pub fn new(database: &'a Database<'a>, bump: i64) -> Result<RestorePlan<'a>, Error> {
         RestorePlan::within(database, bump, KEY_BYTES_MAX)
     }
@@ -257,6 +257,8 @@ struct KeyChecker {
     key_bytes_max: usize,
     links: RowLinks,
     row_count: u32,
+    /// The position of the last row of the current pass that is not after the compaction revision.
+    last_compacted_position: Option<u32>,
     /// The main revision and sub revision of the last row.
     last: (Revision, u32),
     /// The revision of the last row that `--bump-revision` wrote.
@@ -274,6 +276,7 @@ impl KeyChecker {
             key_bytes_max,
             links: RowLinks::default(),
             row_count: 0,
+            last_compacted_position: None,
             last: (Revision(0), 0),
             bumped: None,
         }
@@ -285,6 +288,7 @@ impl KeyChecker {
         self.newest = KeyMap::new();
         self.partition = partition;
         self.row_count = 0;
+        self.last_compacted_position = None;
         self.last = (Revision(0), 0);
         self.bumped = None;
         true
@@ -324,7 +328,14 @@ impl KeyChecker {
         let older =
             self.newest.insert(key, NewestRow { position, create_revision, version, lease: LeaseId(lease) });
         if row.main > self.compacted {
-            KeyChecker::check_follows_previous_version(row, older)?;
+            KeyChecker::check_follows_previous_version(row, older).map_err(|error| match error {
+                Error::Inconsistent(problem) if self.lacks_compacted_version(row, older) => {
+                    Error::LostVersion { problem, revision: row.main.0 }
+                }
+                error => error,
+            })?;
+        } else {
+            self.last_compacted_position = Some(position);
         }
         if let Some(older) = older {
             if older.is_live() && (self.compacts_all || row.main <= self.compacted) {
@@ -340,6 +351,16 @@ impl KeyChecker {
             self.postpone_half();
         }
         Ok(())
+    }
+
+    /// Returns whether `row` changes a key that existed at the compaction revision, although the rows up to that revision
+    /// have no live version of it. `older` is the key's previous row.
+    fn lacks_compacted_version(&self, row: &KeyRow<'_>, older: Option<NewestRow>) -> bool {
+        let is_compacted_tombstone =
+            |older: NewestRow| !older.is_live() && Some(older.position) <= self.last_compacted_position;
+        self.compacted > Revision::INITIAL
+            && row.kv.create_revision <= self.compacted.0
+            && older.is_none_or(is_compacted_tombstone)
     }
 
     /// Checks that a row after the compaction revision directly follows the previous row.

@@ -515,6 +515,22 @@ fn contradictions_are_named_in_the_error() {
 }
 
 #[test]
+fn compaction_is_advised_only_for_a_version_that_a_compaction_can_have_lost() {
+    let (created, deleted) = (|| row(2, b"a", 2, 1), |main| row(main, b"a", 0, 0));
+    for (rows, compacted, is_lost) in [
+        (vec![row(4, b"a", 3, 2)], 3, true),
+        (vec![deleted(4)], 3, true),
+        (vec![deleted(3), row(4, b"a", 3, 2)], 3, true),
+        (vec![created(), deleted(3), deleted(4)], 2, false),
+        (vec![created(), row(4, b"a", 2, 3)], 3, false),
+    ] {
+        let error =
+            restore_file(&file_of_rows(&rows, compacted), &restore_target(1)).unwrap_err().to_string();
+        assert_eq!(error.contains("a compaction at revision 4 or later"), is_lost, "{error}");
+    }
+}
+
+#[test]
 fn bump_row_is_hashed_and_saved_until_the_next_bump() {
     let target = restore_target(1);
     let hash_of = |rows: &[(Vec<u8>, Vec<u8>)]| {
