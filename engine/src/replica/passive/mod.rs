@@ -7,6 +7,8 @@
 //!   plays its leader, and drops all its messages.
 //! - The replica's WAL is discarded, because the caller can read the entries again. Only checkpoints are durable, and
 //!   after a restart the caller continues from the last one.
+//!
+//! Reclaim is never lazy here, because the store must fit into a member's quota at any moment.
 
 use std::fs::File;
 use std::io;
@@ -124,6 +126,8 @@ impl PassiveFollower {
             let last = self.append(batch, clock())?;
             self.run_until(disk, clock, |replica| replica.published() == last)?;
             entries = rest;
+            let compacted = self.replica.store().published_state().compacted;
+            self.replica.retention_mut().expedite_reclaim(compacted);
         }
         Ok(())
     }
@@ -234,6 +238,20 @@ impl PassiveFollower {
         })
     }
 
+    /// Makes the effect of all applied entries durable, without waiting until a checkpoint is due.
+    ///
+    /// # Errors
+    ///
+    /// See [`PassiveFollower::maintain`].
+    pub fn checkpoint(&mut self, disk: &mut dyn Disk, clock: &dyn Fn() -> Instant) -> Result<(), Fatal> {
+        while self.checkpointed != self.applied() {
+            if !self.maintain(disk, clock())? {
+                self.skip_to_timeout(clock());
+            }
+        }
+        Ok(())
+    }
+
     /// Writes a last checkpoint, after which no entry may be applied.
     ///
     /// # Errors
@@ -253,10 +271,14 @@ impl PassiveFollower {
     ) -> Result<(), Fatal> {
         while !is_done(&self.replica) {
             if !self.maintain(disk, clock())? && !is_done(&self.replica) {
-                self.skew += self.timeout_at.saturating_duration_since(clock() + self.skew);
+                self.skip_to_timeout(clock());
             }
         }
         Ok(())
+    }
+
+    fn skip_to_timeout(&mut self, now: Instant) {
+        self.skew += self.timeout_at.saturating_duration_since(now + self.skew);
     }
 }
 
