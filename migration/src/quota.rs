@@ -7,6 +7,9 @@
 /// history can then double the store.
 const WARNING_PERCENT: u64 = 50;
 
+/// The percentage of the quota at which a store is refused, because it would soon raise the NOSPACE alarm.
+const IMPORT_PERCENT_MAX: u64 = 95;
+
 /// The part of the quota that an imported store fills. Its text is the advice for a store that leaves too little room.
 ///
 /// The suggested quota lets the store double. It is a power of two, so that members whose sizes differ slightly
@@ -28,6 +31,11 @@ impl QuotaUsage {
     /// Returns the percentage of the quota that the store fills, which is 0 if the quota is disabled.
     pub fn percent(&self) -> u64 {
         self.quota_bytes.and_then(|quota| (self.store_bytes * 100).checked_div(quota)).unwrap_or(0)
+    }
+
+    /// Returns whether the store leaves enough room for an import to accept it.
+    pub(crate) fn is_importable(&self) -> bool {
+        self.percent() < IMPORT_PERCENT_MAX
     }
 
     /// Returns whether the store leaves so little room that the operator should see the advice.

@@ -7,6 +7,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
@@ -14,6 +15,7 @@ use datadir::member_dir;
 use migration::rehearsal::{
     PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, remove_preparation,
 };
+use server::checks::EtcdProbe;
 use server::lifecycle::apply_limits;
 use server::process::signals::Signals;
 use server::telemetry::resident_bytes;
@@ -90,6 +92,8 @@ pub(super) fn run(args: PrepareArgs) -> Result<ExitCode, PrepareToolError> {
         ControlFlow::Continue(config) => config,
         ControlFlow::Break(status) => return Ok(status),
     };
+    // The owner of the data may not be allowed to read the TLS files.
+    let probe = EtcdProbe::new(&config);
     let member = member_dir(&config.data_dir);
     become_owner_of(&member).map_err(|error| PrepareToolError::Owner(member, error))?;
     if remove {
@@ -103,6 +107,7 @@ pub(super) fn run(args: PrepareArgs) -> Result<ExitCode, PrepareToolError> {
         limits: apply_limits(&config),
         follows: follow,
         is_signalled: &|| signals.pending().is_some(),
+        ask_member: Arc::new(move |member| probe.ask(member)),
     };
     let mut display = EventDisplay { prints_status: follow, ..EventDisplay::default() };
     let end = rehearsal.run(&mut |event| display.show(event));

@@ -10,9 +10,9 @@ use storage::wal::{Entry, EntryId, HardState, Identity};
 use super::database::{Continuation, DatabaseFile, EtcdState};
 use super::entry::ApplyLimits;
 use super::membership::{check_membership, correct_learner_flags, newest_snapshot};
-use super::segments::{open_segments, read_log};
+use super::segments::{OnIo, open_segments, read_log};
 use super::v2_store::check_v2_store;
-use super::wal::{EtcdLog, ResumePoint};
+use super::wal::{EtcdLog, OLDER_BYTES_MAX, ResumePoint};
 use crate::error::ImportError;
 use crate::handover::Paths;
 
@@ -55,6 +55,16 @@ impl EtcdMember {
         limits: ApplyLimits,
         state: EtcdState,
     ) -> Result<EtcdMember, ImportError> {
+        EtcdMember::read_paced(paths, limits, state, &|_| Ok(()))
+    }
+
+    /// Works like [`EtcdMember::read`], and lets `on_io` slow down the reading of the WAL.
+    pub(crate) fn read_paced(
+        paths: &Paths,
+        limits: ApplyLimits,
+        state: EtcdState,
+        on_io: OnIo<'_>,
+    ) -> Result<EtcdMember, ImportError> {
         let (snap, wal, default_wal) =
             (&paths.member.join(GUARD), &paths.etcd_wal, paths.member.join(ETCD_WAL));
         if default_wal.canonicalize().ok() != wal.canonicalize().ok()
@@ -66,7 +76,7 @@ impl EtcdMember {
         let segments = open_segments(wal, state)?;
         let mut database = DatabaseFile::open(snap.join(ETCD_DATABASE), state)?;
         let mut stored = database.read_state()?;
-        let log = read_log(segments, EtcdLog::default(), None, stored.applied.index)?;
+        let log = read_log(segments, EtcdLog::default(), None, stored.applied.index, on_io)?;
         let damaged = |problem: String| ImportError::Damaged(wal.to_owned(), problem);
         let identity = log.identity.ok_or_else(|| damaged("it does not name its member".into()))?;
 
@@ -105,7 +115,7 @@ impl EtcdMember {
             member_rows,
             hard_state,
             entries,
-            resume: log.resume_point(applied, applied),
+            resume: log.resume_point(applied, applied, OLDER_BYTES_MAX),
             warnings,
         })
     }

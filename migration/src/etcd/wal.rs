@@ -41,7 +41,7 @@ const SEGMENT_BYTES: u64 = 64_000_000;
 /// The number and the size of the applied entries that a [`ResumePoint`] includes, so that a peer which lacks them needs no
 /// snapshot. The number is etcd's default for `--snapshot-catchup-entries`.
 const OLDER_ENTRIES_MAX: u64 = 5000;
-const OLDER_BYTES_MAX: u64 = 32 << 20;
+pub(crate) const OLDER_BYTES_MAX: u64 = 24 << 20;
 
 /// The place of a record in the WAL. Places are ordered as the records are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub(crate) struct WalPosition {
 
 impl WalPosition {
     /// Returns the approximate number of bytes from here to `later`.
-    fn bytes_until(self, later: WalPosition) -> u64 {
+    pub(crate) fn bytes_until(self, later: WalPosition) -> u64 {
         let segments = later.segment.saturating_sub(self.segment);
         segments.saturating_mul(SEGMENT_BYTES).saturating_add(later.offset).saturating_sub(self.offset)
     }
@@ -232,13 +232,19 @@ impl EtcdLog {
     }
 
     /// Returns the point for a store whose checkpoint has the entry `checkpoint`, and that has applied the entry `applied`.
-    /// Returns `None` unless the log has both.
-    pub(crate) fn resume_point(&self, checkpoint: EntryId, applied: EntryId) -> Option<ResumePoint> {
+    /// Returns `None` unless the log has both. Entries before the checkpoint are included up to `older_bytes_max` before
+    /// `applied`.
+    pub(crate) fn resume_point(
+        &self,
+        checkpoint: EntryId,
+        applied: EntryId,
+        older_bytes_max: u64,
+    ) -> Option<ResumePoint> {
         let (mut start, applied_at) = (self.position_of(checkpoint)?, self.position_of(applied)?);
         if self.term_at(checkpoint.index) == Some(checkpoint.term) {
             let older =
                 self.entries_between(applied.index.saturating_sub(OLDER_ENTRIES_MAX + 1), checkpoint.index);
-            let first = older.iter().find(|entry| entry.position.bytes_until(applied_at) <= OLDER_BYTES_MAX);
+            let first = older.iter().find(|entry| entry.position.bytes_until(applied_at) <= older_bytes_max);
             start = first.map_or(start, |first| first.position);
         }
         Some(ResumePoint { start, applied, applied_at, hard_state: self.hard_state })

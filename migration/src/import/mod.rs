@@ -50,9 +50,6 @@ use crate::rehearsal::{self, CaughtUp, PreparedDir};
 /// The space that a WAL needs in addition to its entries: its first segment and the preallocated ones.
 const WAL_OVERHEAD_BYTES: u64 = 32 << 20;
 
-/// The percentage of the quota at which a store is refused, because it would soon raise the NOSPACE alarm.
-const QUOTA_PERCENT_MAX: u64 = 95;
-
 /// Returns whether etcd can start on `data_dir`, which it cannot from the commit point of an import on.
 pub fn is_owned_by_etcd(data_dir: &Path) -> bool {
     Paths::new(data_dir, None).is_owned_by_etcd()
@@ -120,9 +117,7 @@ fn convert(
     let warn = |reason: &dyn std::error::Error| on_event(ImportEvent::RejectedPreparedStore(reason));
     let prepared = PreparedDir::claim(&paths.member).inspect_err(|error| warn(error)).unwrap_or(None);
     if let Some(dir) = &prepared {
-        match rehearsal::catch_up(dir, paths, limits)
-            .map(|store| adopt(paths, dir, &store, limits, wait, on_event))
-        {
+        match rehearsal::catch_up(dir, paths, limits).map(|store| adopt(paths, dir, &store, wait, on_event)) {
             Ok(Ok(())) => return Ok(prepared.map_or(Ok(()), PreparedDir::discard)?),
             Ok(Err(error)) => warn(&error),
             Err(error) => warn(&error),
@@ -136,12 +131,9 @@ fn adopt(
     paths: &Paths,
     dir: &PreparedDir,
     store: &CaughtUp,
-    limits: ApplyLimits,
     wait: Duration,
     on_event: OnEvent<'_>,
 ) -> Result<(), ImportError> {
-    // The store may still hold compacted versions, which a full import leaves out.
-    check_quota(store.store_bytes, limits)?;
     store.warnings.iter().for_each(|warning| on_event(ImportEvent::Warning(warning)));
     let _wal_lock = clear_for_import(paths, wait)?;
     check_import_space(paths, store.log.entries.iter().map(|entry| entry.data.len() as u64).sum(), 0)?;
@@ -204,7 +196,7 @@ fn convert_in_full(
 
 fn check_quota(store_bytes: u64, limits: ApplyLimits) -> Result<(), ImportError> {
     let usage = QuotaUsage { store_bytes, quota_bytes: limits.quota_bytes };
-    if usage.percent() < QUOTA_PERCENT_MAX { Ok(()) } else { Err(ImportError::Quota(usage)) }
+    if usage.is_importable() { Ok(()) } else { Err(ImportError::Quota(usage)) }
 }
 
 /// Takes the files of an interrupted import or rollback out of the way. Returns the lock of etcd's WAL directory.

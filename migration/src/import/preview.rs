@@ -20,6 +20,7 @@ use crate::etcd::database::{DatabaseFile, EtcdState};
 use crate::etcd::entry::ApplyLimits;
 use crate::etcd::member::EtcdMember;
 use crate::handover::Paths;
+use crate::rehearsal::{DirectoryUse, MemberReport, check_in_use};
 
 /// An etcd member whose WAL, version and membership the import accepts.
 pub struct ImportPreview {
@@ -92,6 +93,16 @@ impl ImportPreview {
     /// Returns a message for each part of the member's state that the import corrects or leaves out.
     pub fn warnings(&self) -> &[String] {
         &self.source.warnings
+    }
+
+    /// Finds out whether the running member uses these files. `ask` asks that member, and is called for some seconds if the
+    /// answer is in doubt.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the WAL cannot be read.
+    pub fn check_in_use(&self, ask: &dyn Fn() -> Option<MemberReport>) -> Result<DirectoryUse, ImportError> {
+        check_in_use(&self.source, &self.paths.etcd_wal, ask)
     }
 
     /// Reads and checks every row of the database. Kontiki's index of all keys is held in memory meanwhile.

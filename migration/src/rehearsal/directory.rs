@@ -22,7 +22,7 @@ use datadir::{
 };
 use storage::deletion::{self, Evidence};
 
-const PREPARED: &str = "prepared";
+pub(super) const PREPARED: &str = "prepared";
 pub(super) const RECORD: &str = "record";
 const DIFFERENCE: &str = "difference";
 const STOP: &str = "stop";

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use datadir::DataDirError;
 use storage::shell;
 
+use super::in_use::Abandoned;
 use crate::error::ImportError;
 
 /// The reason why `kontiki migrate prepare` has failed. etcd's files are unchanged.
@@ -19,6 +20,9 @@ pub enum PrepareError {
          is left to do. Otherwise give this command etcd's flags and ETCD_* variables"
     )]
     NoEtcdMember(PathBuf),
+    /// The member runs on another directory than this one.
+    #[error("etcd does not use {0}: {1}")]
+    Abandoned(PathBuf, Abandoned),
     /// The data directory does not exist.
     #[error("{0} does not exist. Give this command the member's --data-dir")]
     NoDataDir(PathBuf),
@@ -110,6 +114,17 @@ pub enum Unfit {
          restore or a Raft snapshot"
     )]
     Discontinued,
+    /// The switch would have to read more than this number of bytes of etcd's WAL.
+    #[error(
+        "the prepared store is more than {} MiB of WAL behind etcd, which would take longer than a full import",
+        .0 >> 20
+    )]
+    TooOld(u64),
+    /// The store would fill this percentage of the quota.
+    #[error(
+        "the prepared store would fill {0} % of the quota, including the compacted versions that it still holds"
+    )]
+    TooLarge(u64),
     /// The entry with this index has an unknown effect, for the reason in the text.
     #[error("the effect of entry {0} is unknown: {1}")]
     Entry(u64, String),

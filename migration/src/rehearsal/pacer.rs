@@ -4,21 +4,20 @@
 //! operation fail, which to the store is like a crash. Even a long build therefore ends within milliseconds.
 
 use std::cell::{Cell, RefCell};
-use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use datadir::free_bytes_in;
+use datadir::{GUARD, free_bytes_in};
 use storage::disk::IoLimiter;
 
 use super::directory::PreparedDir;
+use super::space::{DiskState, Shortage, SpaceMonitor};
+use crate::etcd::database::DatabaseFile;
 use crate::handover::Paths;
 
 /// The time between two looks for a reason to stop. The switch waits for one of them.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The space that stays free beyond one copy of etcd's database, which etcd needs for a defragmentation or a Raft
-/// snapshot. It has room for four segments of etcd's WAL.
-const SPARE_BYTES: u64 = 256 << 20;
 
 /// The reason why a rehearsal must end.
 #[derive(Clone, Copy, Debug)]
@@ -29,10 +28,7 @@ pub(super) enum Interruption {
     /// The server or `--remove` has asked for the folder.
     Requested,
     Signal,
-    NoSpace {
-        needed_bytes: u64,
-        free_bytes: u64,
-    },
+    NoSpace(Shortage),
 }
 
 /// The limit on the share of the time that a rehearsal works, and the watch for an [`Interruption`].
@@ -43,7 +39,9 @@ pub(super) struct Pacer<'a> {
     limiter: IoLimiter,
     /// The function that pauses the current job.
     pause: RefCell<Box<dyn FnMut(u64)>>,
-    database_bytes: Cell<u64>,
+    /// The inode and the size in bytes of the database that was opened last.
+    database: Cell<(Option<u64>, u64)>,
+    space: RefCell<SpaceMonitor>,
     checked_at: Cell<Instant>,
     interruption: Cell<Option<Interruption>>,
 }
@@ -60,7 +58,8 @@ impl<'a> Pacer<'a> {
             is_signalled,
             limiter: IoLimiter::default(),
             pause: RefCell::new(Box::new(|_| {})),
-            database_bytes: Cell::new(0),
+            database: Cell::new((None, 0)),
+            space: RefCell::default(),
             checked_at: Cell::new(Instant::now()),
             interruption: Cell::new(None),
         }
@@ -72,9 +71,9 @@ impl<'a> Pacer<'a> {
         *self.pause.borrow_mut() = Box::new(self.limiter.begin_job());
     }
 
-    /// Records the size of etcd's database, on which the space to leave free depends.
-    pub(super) fn set_database_bytes(&self, bytes: u64) {
-        self.database_bytes.set(bytes);
+    /// Records the database that is being read, on which the space to leave free depends.
+    pub(super) fn set_database(&self, file: &DatabaseFile) {
+        self.database.set((file.inode(), file.len));
     }
 
     /// Pauses before an operation on `bytes`, if that is due. Fails from an interruption on.
@@ -103,18 +102,34 @@ impl<'a> Pacer<'a> {
         } else if (self.is_signalled)() {
             Some(Interruption::Signal)
         } else {
-            self.check_space(0).err()
+            let disk = self.disk_state()?;
+            self.space.borrow_mut().handle_disk(Instant::now(), disk).err().map(Interruption::NoSpace)
         }
     }
 
     /// Checks that etcd would still have its space after the store has grown by `growth_bytes`.
     pub(super) fn check_space(&self, growth_bytes: u64) -> Result<(), Interruption> {
-        let needed_bytes = growth_bytes + self.database_bytes.get() + SPARE_BYTES;
-        match free_bytes_in(&self.paths.member) {
-            Ok(Some(free_bytes)) if free_bytes < needed_bytes => {
-                Err(Interruption::NoSpace { needed_bytes, free_bytes })
-            }
-            _ => Ok(()),
+        self.disk_state().map_or(Ok(()), |disk| disk.check(growth_bytes)).map_err(Interruption::NoSpace)
+    }
+
+    /// Returns `None` if the free space is unknown.
+    fn disk_state(&self) -> Option<DiskState> {
+        let free_bytes = free_bytes_in(&self.paths.member).ok()??;
+        let (inode, database_bytes) = self.database.get();
+        let mut disk = DiskState { free_bytes, database_bytes, copy_bytes: 0 };
+        if disk.check(0).is_err() {
+            let is_replaced = self.paths.database().metadata().is_ok_and(|now| Some(now.ino()) != inode);
+            disk.copy_bytes = if is_replaced { database_bytes } else { self.unfinished_copy_bytes() };
         }
+        Some(disk)
+    }
+
+    /// Returns the space of the files into which etcd defragments, or receives a Raft snapshot.
+    fn unfinished_copy_bytes(&self) -> u64 {
+        let is_copy =
+            |name: &str| name.starts_with("db.tmp") || name.starts_with("tmp") || name.ends_with(".snap.db");
+        let files = fs::read_dir(self.paths.member.join(GUARD)).into_iter().flatten().flatten();
+        let copies = files.filter(|file| file.file_name().to_str().is_some_and(is_copy));
+        copies.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum()
     }
 }

@@ -10,6 +10,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::path::Path;
 
 use datadir::{DataDirError, create_file, remove_file, rename};
 use engine::types::{MemberId, Revision};
@@ -43,22 +44,34 @@ pub(super) struct Record {
     /// The index and the term of the entry after which the store last equalled etcd's database.
     compared: (u64, u64),
     /// The place of that entry. Its checksum covers all of the log before it, and so identifies that log.
-    compared_at: WalPosition,
+    pub compared_at: WalPosition,
     /// The revision of the store after that entry.
     revision: i64,
     /// The number of versions of keys that have been compared since the build.
     pub compared_versions: u64,
+    /// The size of the store when reclaim last had nothing to do.
+    pub size: StoreSize,
     /// The term, the vote and the commit index, which count unless the WAL has some after `start`.
     hard_state: (u64, u64, u64),
 }
 
+/// What a prepared store counts against the quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoreSize {
+    pub total_bytes: u64,
+    /// The size without the versions that are known to be compacted, which is about that after a full import.
+    pub live_bytes: u64,
+}
+
 impl Record {
-    /// Returns the record of a store that has just been built at `point`, where its revision is `revision`.
+    /// Returns the record of a store that has just been built at `point`, where its revision is `revision` and its size
+    /// `store_bytes`.
     pub(super) fn new(
         identity: Identity,
         limits: ApplyLimits,
         point: ResumePoint,
         revision: Revision,
+        store_bytes: u64,
     ) -> Record {
         let mut record = Record {
             release: RELEASE.to_owned(),
@@ -72,6 +85,7 @@ impl Record {
             compared_at: WalPosition::default(),
             revision: 0,
             compared_versions: 0,
+            size: StoreSize { total_bytes: store_bytes, live_bytes: store_bytes },
             hard_state: (0, 0, 0),
         };
         record.advance(point, revision);
@@ -112,9 +126,10 @@ impl Record {
         log.position_of(self.compared()) == Some(self.compared_at)
     }
 
-    /// Reads the record in `dir`, and checks that this release would convert entries with `limits` in the same way.
-    pub(super) fn read(dir: &PreparedDir, limits: ApplyLimits) -> Result<Record, Unfit> {
-        let record = match fs::read(dir.path().join(RECORD)) {
+    /// Reads the record in the folder `dir`, and checks that this release would convert entries with `limits` in the same
+    /// way. The file is replaced atomically, so this needs no lock.
+    pub(super) fn read(dir: &Path, limits: ApplyLimits) -> Result<Record, Unfit> {
+        let record = match fs::read(dir.join(RECORD)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(Unfit::Absent),
             contents => Record::decode(&contents.map_err(|_| Unfit::DamagedRecord)?)?,
         };

@@ -1,62 +1,33 @@
 //! `kontiki migrate prepare`: keeps a prepared store equal to the database of a running etcd.
 //!
-//! The work consists of *rounds*. A round pins etcd's database, applies the entries of the WAL up to the index of that
-//! database, and compares the two. The store is built whenever it cannot be continued.
+//! This module reads the clock, sleeps, builds the store and has the rounds made. `rules` decides which of these is next.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use datadir::{DataDirError, member_dir};
-use engine::types::MemberId;
+use engine::types::Member;
 use storage::deletion::Evidence;
-use storage::wal::EntryId;
 
 use super::directory::{self, PreparedDir};
-use super::error::{CatchUpError, PrepareError, Unfit};
+use super::error::{PrepareError, Unfit};
+use super::in_use::{AskMember, DirectoryUse, MemberReport, UseMonitor};
 use super::pacer::{CHECK_INTERVAL, Interruption, Pacer};
 use super::record::Record;
+use super::rounds::{RehearsalReport, Rounds};
+use super::rules::{Next, ROUND_PAUSE, ROUND_PERCENT, RoundOutcome, Rules, Save};
+use super::space::Shortage;
 use super::store::{self, PreparedStore};
-use super::tail::WalTail;
 use crate::error::ImportError;
 use crate::etcd::confirm::confirm;
-use crate::etcd::database::{DatabaseFile, EtcdState, StoredState};
+use crate::etcd::database::{DatabaseFile, EtcdState};
 use crate::etcd::entry::ApplyLimits;
 use crate::etcd::member::EtcdMember;
 use crate::handover::Paths;
-use crate::quota::QuotaUsage;
-
-/// The percentage of the time for which a first build works. It doubles with each build that is discarded, because a build
-/// must fit between two compactions.
-const BUILD_PERCENT: u64 = 25;
-/// The percentage of the time for which the rounds may work. Applying an entry costs far less here than in etcd.
-const ROUND_PERCENT: u64 = 50;
-
-/// The number of builds without a successful round after which the command gives up.
-const BUILDS_MAX: u32 = 5;
-
-/// The pause after a round. The switch has to apply and compare what etcd writes meanwhile.
-const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// The pause after an attempt that has failed because etcd was changing its files, or may have been.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-
-/// The number of rounds in a row that must find a difference before it counts.
-const CONFIRMATIONS: u32 = 3;
-
-/// How long etcd's database may be out of the store's reach. etcd writes its WAL and its database independently, so either
-/// can be ahead for a moment, and after a restart.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long every attempt to read etcd's files may fail.
-const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The time between two writes of the record. The switch compares again what the record lacks.
-const RECORD_INTERVAL: Duration = Duration::from_secs(3);
-
-/// A single run ends after the first round that is shorter than this, or after [`SINGLE_RUN_ROUNDS_MAX`] rounds.
-const SHORT_ROUND: Duration = Duration::from_secs(1);
-const SINGLE_RUN_ROUNDS_MAX: u32 = 10;
 
 /// The settings of one run of `kontiki migrate prepare`.
 pub struct Rehearsal<'a> {
@@ -70,6 +41,8 @@ pub struct Rehearsal<'a> {
     pub follows: bool,
     /// Returns whether a signal has asked the process to stop.
     pub is_signalled: &'a dyn Fn() -> bool,
+    /// Asks the running member how far its log has come, to show that it uses this directory.
+    pub ask_member: AskMember,
 }
 
 /// A step of a rehearsal that the operator should see.
@@ -87,27 +60,6 @@ pub enum RehearsalEvent<'a> {
     Warning(&'a str),
     /// A round has found the store equal to etcd's database.
     Compared(&'a RehearsalReport),
-}
-
-/// The evidence that a rehearsal has gathered.
-#[derive(Clone, Debug)]
-pub struct RehearsalReport {
-    /// The ID of the etcd member.
-    pub member_id: MemberId,
-    /// The index of the last entry that has been applied and compared.
-    pub index: u64,
-    /// The revision after that entry.
-    pub revision: i64,
-    /// The number of entries that have been applied since the store was built.
-    pub applied_entries: u64,
-    /// The number of versions of keys that have been compared since then.
-    pub compared_versions: u64,
-    /// The number of entries in etcd's WAL that have not been applied yet.
-    pub lag_entries: u64,
-    /// The size of the store, and the quota.
-    pub usage: QuotaUsage,
-    /// The size of etcd's database in bytes, as etcd counts it against the quota.
-    pub database_bytes: u64,
 }
 
 /// The way in which a successful rehearsal has ended.
@@ -208,7 +160,7 @@ impl Rehearsal<'_> {
         let dir = PreparedDir::create(&paths.member).map_err(explain_lock)?;
         if let Some(description) = dir.difference() {
             let data_dir = self.data_dir.to_owned();
-            return Err(match Record::read(&dir, self.limits) {
+            return Err(match Record::read(dir.path(), self.limits) {
                 Err(Unfit::OtherSettings) => PrepareError::DifferentWithOtherFlags(data_dir, description),
                 _ => PrepareError::Different(data_dir, description),
             });
@@ -220,7 +172,8 @@ impl Rehearsal<'_> {
             dir: &dir,
             pacer: &pacer,
             on_event,
-            builds: 0,
+            rules: Rules::new(self.follows),
+            use_monitor: UseMonitor::default(),
             report: None,
         };
         let (stop, report) = (run.run(), run.report);
@@ -234,7 +187,7 @@ impl Rehearsal<'_> {
         match interruption {
             Interruption::Moved => Err(PrepareError::Moved(dir.path().to_owned())),
             Interruption::Switched => Ok(dir.discard().map(|()| RehearsalEnd::Switched)?),
-            Interruption::NoSpace { needed_bytes, free_bytes } => {
+            Interruption::NoSpace(Shortage { needed_bytes, free_bytes }) => {
                 dir.discard()?;
                 Err(PrepareError::NoSpace { path: paths.member, needed_bytes, free_bytes })
             }
@@ -253,8 +206,8 @@ struct Run<'a> {
     dir: &'a PreparedDir,
     pacer: &'a Pacer<'a>,
     on_event: &'a mut dyn FnMut(RehearsalEvent<'_>),
-    /// The number of builds since the last successful round.
-    builds: u32,
+    rules: Rules,
+    use_monitor: UseMonitor,
     /// The report of the last successful round on the current store.
     report: Option<RehearsalReport>,
 }
@@ -267,23 +220,23 @@ impl Run<'_> {
             // An interruption makes disk operations fail, which then look like other faults.
             let reason =
                 match result.map_err(|stop| self.pacer.check().map_or_else(Stop::Interrupted, |()| stop)) {
-                    Err(Stop::Unfit(reason)) if self.builds < BUILDS_MAX => reason,
+                    Err(Stop::Unfit(reason)) => reason,
                     result => return result,
                 };
+            let Some(percent) = self.rules.handle_unfit() else { return Err(reason.into()) };
             self.report = None;
             (self.on_event)(RehearsalEvent::Building(&reason));
-            result = self.build().and_then(|()| self.make_rounds());
+            result = self.build(percent).and_then(|()| self.make_rounds());
         }
     }
 
-    fn build(&mut self) -> Result<(), Stop> {
-        let percent = (BUILD_PERCENT << self.builds).min(100);
-        self.builds += 1;
+    /// Builds the store, and works for `percent` of the time.
+    fn build(&mut self, percent: u64) -> Result<(), Stop> {
         // A wrong flag must not cost the store that is there.
-        let source = self.read_source()?;
+        let source = self.read_source(percent)?;
         let point = source.resume.expect("`read_source` has checked this");
         self.dir.clear()?;
-        self.pacer.set_database_bytes(source.database.len);
+        self.pacer.set_database(&source.database);
         self.pacer.check_space(source.database.len)?;
         source.warnings.iter().for_each(|warning| (self.on_event)(RehearsalEvent::Warning(warning)));
 
@@ -300,25 +253,26 @@ impl Run<'_> {
         if !source.database.is_unchanged() {
             return Err(Unfit::Compacted.into());
         }
-        Ok(Record::new(source.identity, self.settings.limits, point, built?).write(self.dir)?)
+        let (revision, store_bytes) = built?;
+        Ok(Record::new(source.identity, self.settings.limits, point, revision, store_bytes)
+            .write(self.dir)?)
     }
 
     /// Makes the checks of an import, and returns the member with its database pinned between two compactions.
-    fn read_source(&mut self) -> Result<EtcdMember, Stop> {
-        let began_at = Instant::now();
+    fn read_source(&mut self, percent: u64) -> Result<EtcdMember, Stop> {
         loop {
             let source = confirm(&self.paths.member, || {
-                let source = EtcdMember::read(self.paths, self.settings.limits, EtcdState::Running)?;
+                self.pacer.begin_job(percent);
+                let on_io = |bytes| self.pacer.on_io(bytes);
+                let source =
+                    EtcdMember::read_paced(self.paths, self.settings.limits, EtcdState::Running, &on_io)?;
                 let is_in_wal = source.resume.is_some() || !source.has_had_leader();
                 if is_in_wal { Ok(source) } else { Err(ImportError::Changing(self.paths.etcd_wal.clone())) }
             })?;
             // The founding of such a member depends on its whole store, and changes with its first leader.
             if !source.has_had_leader() {
-                if began_at.elapsed() >= UNREACHABLE_TIMEOUT {
-                    return Err(Stop::Failed(PrepareError::NoLeaderYet));
-                }
-                // etcd serves before its database has the first entry of a leader.
-                self.pause(RETRY_PAUSE, None)?;
+                let pause = self.rules.handle_no_leader(Instant::now()).map_err(Stop::Failed)?;
+                self.pause(pause, None)?;
                 continue;
             }
             if !self.is_compacting(&source.database)? {
@@ -348,90 +302,90 @@ impl Run<'_> {
         pacer.begin_job(ROUND_PERCENT);
         let mut store = PreparedStore::open(self.dir, self.settings.limits, &on_io)?;
         // A round reads only the newest versions, and so does the switch of a large store.
-        if self.builds == 0 {
+        if self.rules.must_verify() {
             store.scrub(&mut |permille| (self.on_event)(RehearsalEvent::Verified(permille)))?;
         }
-        let mut rounds = Rounds { store, paths: self.paths, pacer, tail: None };
-        let (mut failures, mut written, mut written_at) = (Failures::default(), None, Instant::now());
-        for number in 1.. {
+        let (mut rounds, mut written) = (Rounds::new(store, self.paths, pacer), None);
+        loop {
             let began_at = Instant::now();
             pacer.begin_job(ROUND_PERCENT);
-            let report = match rounds.make_one() {
-                Ok(Some(database_bytes)) => {
-                    // A single run has no pauses in which to do this.
-                    if !self.settings.follows {
-                        rounds.store.reclaim()?;
-                    }
-                    rounds.report(database_bytes, self.settings.limits)?
-                }
+            let (outcome, report) = match rounds.make_one() {
+                Ok(true) => self.examine(&mut rounds, written.as_ref())?,
                 failure => {
                     pacer.check()?;
-                    // The next round checks again that the WAL is still the same.
-                    rounds.tail = None;
-                    self.on_failure(&mut failures, failure.err(), &rounds.store)?;
-                    self.pause(RETRY_PAUSE, Some(&mut rounds.store))?;
-                    continue;
+                    (failure.err().map_or(RoundOutcome::Unreachable, RoundOutcome::Failed), None)
                 }
             };
-            failures = Failures::default();
-            self.builds = 0;
-            let is_last = !self.settings.follows
-                && (began_at.elapsed() < SHORT_ROUND || number >= SINGLE_RUN_ROUNDS_MAX);
-            let record = &rounds.store.record;
-            if written.as_ref() != Some(record)
-                && (is_last || written.is_none() || written_at.elapsed() >= RECORD_INTERVAL)
-            {
-                record.write(self.dir)?;
-                written = Some(record.clone());
-                written_at = Instant::now();
-            }
-            (self.on_event)(RehearsalEvent::Compared(&report));
-            if is_last {
-                rounds.store.stop()?;
-                return Ok(report);
-            }
-            self.report = Some(report);
-            self.pause(
-                if self.settings.follows { ROUND_PAUSE } else { Duration::ZERO },
-                Some(&mut rounds.store),
-            )?;
+            let pause = match self.rules.handle_round(Instant::now(), began_at.elapsed(), outcome) {
+                Next::Accept { save, pause } => {
+                    if save == Save::CheckpointAndRecord {
+                        rounds.checkpoint()?;
+                    }
+                    if save != Save::Nothing {
+                        rounds.store.record.write(self.dir)?;
+                        written = Some(rounds.store.record.clone());
+                    }
+                    let report = report.expect("only a round with a report is accepted");
+                    (self.on_event)(RehearsalEvent::Compared(&report));
+                    let Some(pause) = pause else {
+                        rounds.store.stop()?;
+                        // From now on, nothing would give the space back.
+                        pacer.check_space(0)?;
+                        return Ok(report);
+                    };
+                    self.report = Some(report);
+                    pause
+                }
+                Next::Retry(pause) => pause,
+                Next::Rebuild(reason) => return Err(reason.into()),
+                Next::Fail(error) => return Err(error.into()),
+                Next::Disqualify(description) => {
+                    rounds.store.check_unambiguous()?;
+                    self.dir.record_difference(&description)?;
+                    return Err(Stop::Failed(PrepareError::Different(
+                        self.settings.data_dir.to_owned(),
+                        description,
+                    )));
+                }
+            };
+            self.pause(pause, Some(&mut rounds.store))?;
         }
-        unreachable!("the rounds are not counted to their end")
     }
 
-    /// Decides whether to try again after a round that has failed, or that could not reach etcd's database.
-    fn on_failure(
-        &self,
-        failures: &mut Failures,
-        error: Option<CatchUpError>,
-        store: &PreparedStore<'_>,
-    ) -> Result<(), Stop> {
-        let has_lasted = |since: &mut Option<Instant>, timeout| {
-            since.get_or_insert_with(Instant::now).elapsed() >= timeout
-        };
-        match error {
-            None if has_lasted(&mut failures.unreachable_since, UNREACHABLE_TIMEOUT) => {
-                Err(Unfit::Discontinued.into())
+    /// Completes a round that has found no difference. `written` is the record that the rounds have written last.
+    fn examine(
+        &mut self,
+        rounds: &mut Rounds<'_>,
+        written: Option<&Record>,
+    ) -> Result<(RoundOutcome, Option<RehearsalReport>), Stop> {
+        // A single run has no pauses in which to do this.
+        if !self.settings.follows {
+            rounds.store.reclaim()?;
+        }
+        let member = self.use_monitor.poll_question(Instant::now()).then(|| rounds.member()).flatten();
+        let answer = member.map(|member| self.ask(member)).transpose()?.flatten();
+        let report = rounds.report(self.settings.limits)?;
+        let indexes = report.index..=report.index + report.lag_entries;
+        match self.use_monitor.handle_directory(Instant::now(), indexes, answer) {
+            DirectoryUse::InUse | DirectoryUse::Unknown => {
+                Ok((RoundOutcome::Equal(rounds.record_state(written)), Some(report)))
             }
-            None => Ok(()),
-            Some(CatchUpError::Unfit(reason)) => Err(reason.into()),
-            Some(CatchUpError::Etcd(error @ (ImportError::Version(..) | ImportError::Downgrade(_)))) => {
-                Err(error.into())
+            DirectoryUse::Doubtful => Ok((RoundOutcome::Doubtful, None)),
+            DirectoryUse::Abandoned(evidence) => {
+                Err(Stop::Failed(PrepareError::Abandoned(self.settings.data_dir.to_owned(), evidence)))
             }
-            Some(CatchUpError::Etcd(error))
-                if has_lasted(&mut failures.unreadable_since, UNREADABLE_TIMEOUT) =>
-            {
-                Err(error.into())
-            }
-            Some(CatchUpError::Etcd(_)) => Ok(()),
-            Some(CatchUpError::Different(description)) => {
-                failures.differences += 1;
-                if failures.differences < CONFIRMATIONS {
-                    return Ok(());
-                }
-                store.check_unambiguous()?;
-                self.dir.record_difference(&description)?;
-                Err(Stop::Failed(PrepareError::Different(self.settings.data_dir.to_owned(), description)))
+        }
+    }
+
+    /// Asks `member` on another thread, because the switch must not wait until a stopped etcd's port times out.
+    fn ask(&self, member: Member) -> Result<Option<MemberReport>, Interruption> {
+        let (ask, (sender, receiver)) = (self.settings.ask_member.clone(), mpsc::channel());
+        // If the thread cannot be started, the sender is dropped, and the member has given no report.
+        let _ = thread::Builder::new().spawn(move || sender.send(ask(&member)));
+        loop {
+            match receiver.recv_timeout(CHECK_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => self.pacer.check()?,
+                answer => return Ok(answer.ok().flatten()),
             }
         }
     }
@@ -450,110 +404,5 @@ impl Run<'_> {
             }
         }
         Ok(self.pacer.check()?)
-    }
-}
-
-/// The failures since the last successful round.
-#[derive(Default)]
-struct Failures {
-    differences: u32,
-    unreachable_since: Option<Instant>,
-    unreadable_since: Option<Instant>,
-}
-
-/// A prepared store, and its place in the WAL of a running etcd.
-struct Rounds<'a> {
-    store: PreparedStore<'a>,
-    paths: &'a Paths,
-    pacer: &'a Pacer<'a>,
-    /// The reader of the WAL, if the last round has succeeded.
-    tail: Option<WalTail>,
-}
-
-impl Rounds<'_> {
-    /// Makes one round, and returns the size of etcd's database. Returns `None` if the WAL does not lead to its index.
-    fn make_one(&mut self) -> Result<Option<u64>, CatchUpError> {
-        let file = DatabaseFile::open(self.paths.database(), EtcdState::Running)?;
-        let stored = file.read_state()?;
-        if stored.is_downgrading {
-            return Err(ImportError::Downgrade(file.path).into());
-        }
-        self.pacer.set_database_bytes(file.len);
-        let mut tail = match self.tail.take() {
-            Some(tail) if stored.applied == self.store.record.compared() => {
-                self.tail = Some(tail);
-                return Ok(Some(stored.size_bytes));
-            }
-            Some(tail) => tail,
-            None => {
-                let record = &self.store.record;
-                let tail = WalTail::open(&self.paths.etcd_wal, record.identity(), record.start);
-                tail.map_err(ImportError::from)?.ok_or(Unfit::Discontinued)?
-            }
-        };
-        if !self.apply_through(&mut tail, &stored)? {
-            return Ok(None);
-        }
-        let versions = match self.store.compare(&file, &stored, self.store.record.revision()) {
-            // Pages that a compaction has overwritten can look different, but not equal.
-            Err(CatchUpError::Different(_)) if !file.is_unchanged() => {
-                return Err(ImportError::Changing(file.path).into());
-            }
-            result => result?,
-        };
-        let follower = &self.store.follower;
-        let point =
-            tail.log.resume_point(follower.checkpointed(), stored.applied).ok_or(Unfit::Discontinued)?;
-        tail.log.forget_before(point.start);
-        self.store.record.advance(point, follower.replica().store().published_revision());
-        self.store.record.compared_versions += versions;
-        self.tail = Some(tail);
-        Ok(Some(stored.size_bytes))
-    }
-
-    /// Reads the WAL and applies its entries, up to the last one that the database with the state `stored` has. Returns
-    /// whether the store is at that entry then.
-    fn apply_through(&mut self, tail: &mut WalTail, stored: &StoredState) -> Result<bool, CatchUpError> {
-        let (target, mut is_identified) = (stored.applied, false);
-        loop {
-            is_identified |= self.store.record.is_of(&tail.log);
-            // The commit index in the WAL is one write behind. An entry that the database has is committed too.
-            let has_target = tail.log.position_of(target).is_some();
-            let committed =
-                if has_target { target.index } else { target.index.min(tail.log.hard_state.commit) };
-            let entries = self.store.next_entries(&tail.log, committed)?;
-            self.store.apply(&entries, stored)?;
-            tail.log.forget_data_through(self.store.follower.applied().index);
-            if is_identified && has_target && self.store.follower.applied() == target {
-                return Ok(true);
-            }
-            let bytes = tail.read().map_err(ImportError::from)?;
-            if bytes == 0 || self.pacer.on_io(bytes).is_err() {
-                let is_replaced = has_target && self.store.follower.applied().index < target.index;
-                return if is_identified && !is_replaced {
-                    Ok(false)
-                } else {
-                    Err(Unfit::Discontinued.into())
-                };
-            }
-        }
-    }
-
-    /// Describes the store after a successful round.
-    fn report(&mut self, database_bytes: u64, limits: ApplyLimits) -> Result<RehearsalReport, DataDirError> {
-        let tail = self.tail.as_mut().expect("the round has succeeded");
-        while tail.read()? > 0 {}
-        let record = &self.store.record;
-        let EntryId { index, .. } = record.compared();
-        Ok(RehearsalReport {
-            member_id: record.identity().member,
-            index,
-            revision: record.revision().0,
-            applied_entries: index.saturating_sub(record.built_index),
-            compared_versions: record.compared_versions,
-            lag_entries: tail.log.entries.last().map_or(0, |last| last.id.index.saturating_sub(index)),
-            usage: QuotaUsage { store_bytes: self.store.size_bytes(), quota_bytes: limits.quota_bytes },
-            database_bytes,
-        })
     }
 }

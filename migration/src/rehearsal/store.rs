@@ -22,17 +22,14 @@ use storage::wal::Entry;
 
 use super::directory::PreparedDir;
 use super::error::{CatchUpError, Unfit};
-use super::record::Record;
+use super::record::{Record, StoreSize};
 use crate::error::ImportError;
 use crate::etcd::ambiguity;
 use crate::etcd::database::{DatabaseFile, StoredState};
 use crate::etcd::entry::{ApplyLimits, Effect};
 use crate::etcd::member::EtcdMember;
+use crate::etcd::segments::OnIo;
 use crate::etcd::wal::{EtcdEntry, EtcdLog};
-
-/// A function that is called before each read or write, with its size in bytes. It may pause, and its error fails the
-/// operation.
-pub(super) type OnIo<'a> = &'a dyn Fn(usize) -> io::Result<()>;
 
 /// The files of the store, on which each operation passes through an [`OnIo`].
 struct PacedDisk<'a> {
@@ -58,28 +55,28 @@ impl Disk for PacedDisk<'_> {
     }
 }
 
-/// Writes the store of `source` into the empty folder `dir`, and returns its revision. `on_read` is called for the reads of
-/// the database, and `on_write` for the operations on the store.
+/// Writes the store of `source` into the empty folder `dir`, and returns its revision and its size in bytes. `on_read` is
+/// called for the reads of the database, and `on_write` for the operations on the store.
 pub(super) fn build(
     dir: &PreparedDir,
     source: &EtcdMember,
     on_read: OnIo<'_>,
     on_write: OnIo<'_>,
-) -> Result<Revision, ImportError> {
+) -> Result<(Revision, u64), ImportError> {
     let file = &source.database;
     let read_at =
         |buffer: &mut [u8], offset: u64| on_read(buffer.len()).and_then(|()| file.read_at(buffer, offset));
     let database = Database::open(&read_at, file.len, true).map_err(|error| file.error(error))?;
     let plan = RestorePlan::new(&database, 0).map_err(|error| file.error(error))?;
     let rows = source.membership_rows(&plan)?;
-    restore::build_store(
+    let store_bytes = restore::build_store(
         &plan,
         &rows,
         source.applied,
         &source.members(),
         &mut PacedDisk::new(dir, on_write),
     )?;
-    Ok(plan.revision())
+    Ok((plan.revision(), store_bytes))
 }
 
 /// An open prepared store.
@@ -99,7 +96,7 @@ impl<'a> PreparedStore<'a> {
         limits: ApplyLimits,
         on_io: OnIo<'a>,
     ) -> Result<PreparedStore<'a>, Unfit> {
-        let record = Record::read(dir, limits)?;
+        let record = Record::read(dir.path(), limits)?;
         let mut disk = PacedDisk::new(dir, on_io);
         let index = disk.files.path(FileName::Index);
         let open_index = || OpenOptions::new().read(true).write(true).open(&index);
@@ -159,6 +156,11 @@ impl<'a> PreparedStore<'a> {
         self.follower.scrub(&mut self.disk, &Instant::now, on_progress).map_err(unusable)
     }
 
+    /// See [`PassiveFollower::checkpoint`].
+    pub(super) fn checkpoint(&mut self) -> Result<(), Unfit> {
+        self.follower.checkpoint(&mut self.disk, &Instant::now).map_err(unusable)
+    }
+
     /// Writes a last checkpoint.
     pub(super) fn stop(&mut self) -> Result<(), Unfit> {
         self.follower.stop(&mut self.disk, &Instant::now).map_err(unusable)
@@ -198,9 +200,9 @@ impl<'a> PreparedStore<'a> {
         self.ambiguous.clone().map_or(Ok(()), |(index, reason)| Err(Unfit::Entry(index, reason)))
     }
 
-    /// Returns the size in bytes that the store counts against the quota.
-    pub(super) fn size_bytes(&self) -> u64 {
-        self.follower.replica().store().db_size()
+    pub(super) fn size(&self) -> StoreSize {
+        let store = self.follower.replica().store();
+        StoreSize { total_bytes: store.db_size(), live_bytes: store.db_size_in_use() }
     }
 }
 

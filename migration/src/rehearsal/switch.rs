@@ -9,6 +9,7 @@ use storage::wal::{Entry, EntryId};
 
 use super::directory::PreparedDir;
 use super::error::{CatchUpError, Unfit};
+use super::fit::{check_backlog, check_room};
 use super::store::PreparedStore;
 use crate::etcd::database::{DatabaseFile, EtcdState};
 use crate::etcd::entry::{ApplyLimits, convert};
@@ -26,8 +27,6 @@ pub(crate) struct CaughtUp {
     pub log: ImportedLog,
     /// The last entry that etcd's database has.
     pub applied: EntryId,
-    /// The size of the store in bytes when all entries have been applied.
-    pub store_bytes: u64,
     /// The number of versions of keys that were left to compare.
     pub compared_versions: u64,
     pub warnings: Vec<String>,
@@ -49,14 +48,15 @@ pub(crate) fn catch_up(
     let database = DatabaseFile::open(paths.database(), EtcdState::Stopped)?;
     let stored = database.read_state()?;
     let applied = stored.applied;
+    check_backlog(&record, &paths.etcd_wal, &stored)?;
     let mut log = EtcdLog::of(record.identity());
     log.hard_state = record.hard_state();
     // In another log, the position may be in the middle of a record. A full import finds any real damage.
-    let log = read_log(segments, log, Some(record.start), 0).ok().filter(|log| {
+    let log = read_log(segments, log, Some(record.start), 0, &|_| Ok(())).ok().filter(|log| {
         let is_awaiting_snapshot = log.snapshots.iter().any(|snapshot| snapshot.id.index > applied.index);
         record.is_of(log) && log.position_of(applied).is_some() && !is_awaiting_snapshot
     });
-    let log = log.filter(|_| record.compared().index <= applied.index).ok_or(Unfit::Discontinued)?;
+    let log = log.ok_or(Unfit::Discontinued)?;
     let tail = database.continuation(&stored, &log, &paths.etcd_wal, limits, EtcdState::Stopped)?;
 
     store.apply(&store.next_entries(&log, applied.index)?, &stored)?;
@@ -72,6 +72,14 @@ pub(crate) fn catch_up(
     }
     let compared_versions = compared?;
 
+    let entry_bytes = tail.entries.iter().map(|entry| entry.data.len() as u64).sum();
+    if check_room(store.size(), entry_bytes, limits).is_err() {
+        // etcd may just have compacted. The checkpoint spares the member from repeating this work.
+        store.reclaim()?;
+        store.stop()?;
+        check_room(store.size(), entry_bytes, limits)?;
+    }
+
     // The entries before the checkpoint let a peer catch up that etcd has stopped earlier.
     let checkpoint = store.follower.checkpointed();
     let has_older = log.term_at(checkpoint.index) == Some(checkpoint.term);
@@ -79,12 +87,10 @@ pub(crate) fn catch_up(
     let entries = log.entries_between(boundary.index, applied.index).iter();
     let mut entries: Vec<Entry> =
         entries.map(|entry| convert(entry, &paths.etcd_wal, limits)).collect::<Result<_, _>>()?;
-    let store_bytes =
-        store.size_bytes() + tail.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
     entries.extend(tail.entries);
     let conf_state = store.follower.replica().raft().conf_state().clone();
     let members = IndexedConfState { conf_state, index: applied.index };
     let log =
         ImportedLog { identity: record.identity(), boundary, members, hard_state: tail.hard_state, entries };
-    Ok(CaughtUp { log, applied, store_bytes, compared_versions, warnings: tail.warnings })
+    Ok(CaughtUp { log, applied, compared_versions, warnings: tail.warnings })
 }

@@ -63,6 +63,12 @@ impl WalTail {
         }
     }
 
+    /// Returns the highest index among the entries and the snapshot records in `log`, or 0 if there are none.
+    pub(super) fn last_index(&self) -> u64 {
+        let snapshots = self.log.snapshots.iter().map(|snapshot| snapshot.id.index);
+        snapshots.chain(self.log.entries.last().map(|last| last.id.index)).max().unwrap_or(0)
+    }
+
     fn read_in_segment(&mut self) -> Result<usize, DataDirError> {
         let failed = |error| DataDirError::Io(self.path.clone(), "read", error);
         let rest_bytes = self.file.metadata().map_err(failed)?.len().saturating_sub(self.offset);

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use datadir::ETCD_WAL;
 use engine::types::MemberId;
@@ -12,6 +13,10 @@ use super::error::CatchUpError;
 use super::record::Record;
 use super::tail::WalTail;
 use super::*;
+use crate::error::ImportError;
+use crate::etcd::database::EtcdState;
+use crate::etcd::entry::ApplyLimits;
+use crate::etcd::member::EtcdMember;
 use crate::etcd::wal::WalPosition;
 use crate::handover::Paths;
 use crate::import::tests::{
@@ -65,8 +70,14 @@ impl EtcdDir {
     /// Makes a single run, and returns its report and the reasons for its builds.
     fn prepare(&self) -> Result<(RehearsalReport, Vec<String>), PrepareError> {
         let data_dir = self.0.path();
-        let rehearsal =
-            Rehearsal { data_dir, wal_dir: None, limits: LIMITS, follows: false, is_signalled: &|| false };
+        let rehearsal = Rehearsal {
+            data_dir,
+            wal_dir: None,
+            limits: LIMITS,
+            follows: false,
+            is_signalled: &|| false,
+            ask_member: Arc::new(|_| None),
+        };
         let mut reasons = Vec::new();
         let end = rehearsal.run(&mut |event| {
             if let RehearsalEvent::Building(reason) = event {
@@ -78,8 +89,17 @@ impl EtcdDir {
     }
 
     fn catch_up(&self) -> Result<CaughtUp, CatchUpError> {
+        self.catch_up_within(None)
+    }
+
+    fn catch_up_within(&self, quota_bytes: Option<u64>) -> Result<CaughtUp, CatchUpError> {
         let dir = PreparedDir::claim(&self.member()).unwrap().unwrap();
-        catch_up(&dir, &Paths::new(self.0.path(), None), LIMITS)
+        catch_up(&dir, &Paths::new(self.0.path(), None), ApplyLimits { quota_bytes, ..LIMITS })
+    }
+
+    fn predict(&self, quota_bytes: Option<u64>) -> Result<u64, Unfit> {
+        let prediction = predict_switch(self.0.path(), None, ApplyLimits { quota_bytes, ..LIMITS });
+        prediction.unwrap().map(|compared| compared.index)
     }
 }
 
@@ -205,7 +225,7 @@ fn record_with_a_flipped_bit_or_a_missing_end_is_never_used() {
         flipped[position] ^= 1 << (position % 8);
         for contents in [&flipped[..], &intact[..position]] {
             fs::write(&path, contents).unwrap();
-            assert!(Record::read(&dir, LIMITS).is_err(), "{}", contents.escape_ascii());
+            assert!(Record::read(dir.path(), LIMITS).is_err(), "{}", contents.escape_ascii());
         }
     }
 }
@@ -238,8 +258,79 @@ fn compacted_versions_do_not_count_against_the_quota() {
             let (report, builds) = dir.prepare().unwrap();
             assert!(report.usage.store_bytes < 2 << 20 && builds.is_empty(), "{report:?} {builds:?}");
         }
+        dir.catch_up_within(Some(4 << 20)).unwrap();
         dir.import_within(Some(4 << 20)).unwrap();
     }
+}
+
+#[test]
+fn store_that_fills_the_quota_is_refused_as_predicted() {
+    let value = "v".repeat(100_000);
+    let dir = EtcdDir::new(&database_after(23, &value, &[]), &log(23, &value));
+    let store_bytes = dir.prepare().unwrap().0.usage.store_bytes;
+    for (percent, fits) in [(85, true), (99, false)] {
+        let quota_bytes = Some(store_bytes * 100 / percent);
+        assert_eq!(dir.predict(quota_bytes).is_ok(), fits, "{percent}");
+        assert_eq!(dir.catch_up_within(quota_bytes).is_ok(), fits, "{percent}");
+    }
+}
+
+/// The entries fail, so they make the WAL long and leave the database small.
+#[test]
+fn store_that_is_far_behind_is_used_only_after_another_run() {
+    let put = request(4, &message(&[], &[(1, b"k"), (2, &[b'v'; 100_000])]));
+    let failing_put = [put, message(&[], &[(4, &message(&[(3, 77)], &[]))])].concat();
+    let dir = EtcdDir::prepared();
+    let grow_to = |last: u64| {
+        let log = (6..=last).fold(log(5, "v"), |log, index| log.entry(index, 2, 0, &failing_put));
+        let database = database_after(5, "v", &[("meta", "consistent_index", &last.to_be_bytes())]);
+        dir.replace(&database, &log.state(2, last));
+    };
+    grow_to(60);
+    assert_eq!(dir.predict(None).unwrap(), 5);
+    grow_to(100);
+    assert!(matches!(dir.predict(None), Err(Unfit::TooOld(_))));
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::TooOld(_)))));
+
+    assert_eq!(dir.prepare().unwrap().1, [""; 0]);
+    assert_eq!(dir.predict(None).unwrap(), 100);
+    let kept_bytes: usize = dir.catch_up().unwrap().log.entries.iter().map(|entry| entry.data.len()).sum();
+    assert!((1 << 20..=2 << 20).contains(&kept_bytes), "{kept_bytes}");
+}
+
+#[test]
+fn reading_of_the_wal_before_a_build_can_be_paced_and_interrupted() {
+    let first = log(23, &"v".repeat(100_000));
+    let dir = EtcdDir::new(&database_after(5, "v", &[]), &first);
+    dir.write("wal/0000000000000001-0000000000000018.wal", &Segment::after(first.checksum).bytes);
+    let paths = Paths::new(dir.0.path(), None);
+    let sizes = std::cell::RefCell::new(Vec::new());
+    let on_io = |bytes| {
+        sizes.borrow_mut().push(bytes);
+        Ok(())
+    };
+    EtcdMember::read_paced(&paths, LIMITS, EtcdState::Running, &on_io).unwrap();
+    let sizes = sizes.into_inner();
+    assert_eq!((sizes.iter().sum(), sizes.iter().max()), (first.bytes.len(), Some(&(256 << 10))));
+    let interrupt = |_| Err(std::io::ErrorKind::Interrupted.into());
+    assert!(EtcdMember::read_paced(&paths, LIMITS, EtcdState::Running, &interrupt).is_err());
+}
+
+/// The compaction at revision 2 has removed the first version of the key, which the second one then lacks.
+#[test]
+fn version_that_etcd_has_lost_is_cured_by_the_advised_compaction() {
+    let (key, second) = version(3, "v");
+    let compacted_at = |revision| {
+        let mark = version(revision, "").0;
+        let marks = ["scheduledCompactRev", "finishedCompactRev"].map(|name| ("meta", name, mark.as_bytes()));
+        EtcdDir::new(&database(5, 2, &[marks[0], marks[1], ("key", &key, &second)]), &log(5, "v"))
+    };
+    let dir = compacted_at(2);
+    for error in [dir.prepare().unwrap_err().to_string(), dir.import().unwrap_err().to_string()] {
+        assert!(error.contains("`etcdctl compaction --physical 3`") && !error.contains("Replace"), "{error}");
+    }
+    assert!(matches!(compacted_at(1).import(), Err(ImportError::Damaged(..))));
+    compacted_at(3).import().unwrap();
 }
 
 #[test]

@@ -7,8 +7,10 @@
 
 mod certificate_check;
 mod dry_run;
+mod etcd_probe;
 mod migrate_check;
 
 pub use certificate_check::CertificateProblem;
 pub use dry_run::{DryRun, dry_run};
+pub use etcd_probe::EtcdProbe;
 pub use migrate_check::{CheckResult, CheckStatus, ReportCheck, check_migration};

@@ -14,8 +14,11 @@ mod report;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use client::HttpResponse;
 use datadir::{DataDirError, DirState, member_dir};
 use migration::import::{DatabaseSummary, ImportError, ImportPreview, QuotaUsage, check_snap_is_movable};
+use migration::rehearsal::{DirectoryUse, Unfit, predict_switch, recorded_difference};
+use net::gocompat::url::Url;
 use net::tls::expiry::ExpiryState;
 use rustls::pki_types::UnixTime;
 use tuning::probe::{limits, ring};
@@ -23,6 +26,7 @@ use tuning::profile::IoBackendKind;
 
 pub use self::report::{CheckResult, CheckStatus, ReportCheck};
 use super::dry_run::{DryRun, dry_run};
+use super::etcd_probe::EtcdProbe;
 use crate::config::Config;
 use crate::config::flags::{FURTHER_DOCUMENTS, LogField, UNKNOWN_KEY};
 use crate::lifecycle::error::RunError;
@@ -72,16 +76,13 @@ pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
         );
         report(CheckResult::failed("Manager", detail));
     }
-    if let Some(difference) = migration::rehearsal::recorded_difference(&config.data_dir) {
-        let detail = format!(
-            "the prepared store differs from etcd's database: {difference}; run `kontiki migrate prepare` with these \
-             flags for advice"
-        );
-        report(CheckResult::failed("Rehearsal", detail));
-    }
     let preview = check_data(config, report);
     let summary = preview.as_ref().and_then(|preview| check_rows(config, preview, report));
     let responses = preview.as_ref().map(|preview| members::check(config, preview, summary, log, report));
+    if let Some(preview) = &preview {
+        check_in_use(config, preview, responses.as_deref().unwrap_or_default(), report);
+    }
+    check_rehearsal(config, preview.is_some(), report);
     let members = preview.iter().flat_map(ImportPreview::members);
     let environment = proxy::ProxyEnvironment::read(|name| std::env::var(name).ok());
     proxy::check(config, members, &responses.unwrap_or_default(), &environment, report);
@@ -214,6 +215,68 @@ fn check_data(config: &Config, report: ReportCheck<'_>) -> Option<ImportPreview>
     ));
     preview.warnings().iter().for_each(|warning| report(CheckResult::warning("Raft state", warning)));
     Some(preview)
+}
+
+/// Checks that the files are those of the running member. `responses` are those from the members' peer URLs.
+fn check_in_use(
+    config: &Config,
+    preview: &ImportPreview,
+    responses: &[(Url, HttpResponse)],
+    report: ReportCheck<'_>,
+) {
+    const SUBJECT: &str = "Data directory";
+    let Some(member) = preview.members().find(|member| member.id == preview.member_id()) else { return };
+    let (dir, probe) = (config.data_dir.display(), EtcdProbe::new(config));
+    let mut peer_urls = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
+    let is_running = peer_urls.any(|url| responses.iter().any(|(reached, _)| *reached == url));
+    report(match preview.check_in_use(&|| probe.ask(member)) {
+        Ok(DirectoryUse::InUse) => CheckResult::passed(SUBJECT, format!("the running etcd uses {dir}")),
+        Ok(DirectoryUse::Abandoned(evidence)) => {
+            CheckResult::failed(SUBJECT, format!("etcd does not use {dir}: {evidence}"))
+        }
+        // The check of the members has reported that this one is down.
+        Ok(DirectoryUse::Unknown | DirectoryUse::Doubtful) if !is_running => return,
+        Ok(DirectoryUse::Unknown | DirectoryUse::Doubtful) => CheckResult::warning(
+            SUBJECT,
+            format!(
+                "cannot tell whether etcd uses {dir}, because it writes nothing there, and its /metrics give no \
+                 commit index; run this check while a client writes"
+            ),
+        ),
+        Err(error) => CheckResult::failed(SUBJECT, error),
+    });
+}
+
+/// Reports a difference that a rehearsal has found. Otherwise it reports whether the switch would use a prepared store, if
+/// the member `is_importable`.
+fn check_rehearsal(config: &Config, is_importable: bool, report: ReportCheck<'_>) {
+    const SUBJECT: &str = "Rehearsal";
+    if let Some(difference) = recorded_difference(&config.data_dir) {
+        let detail = format!(
+            "the prepared store differs from etcd's database: {difference}; run `kontiki migrate prepare` with these \
+             flags for advice"
+        );
+        return report(CheckResult::failed(SUBJECT, detail));
+    } else if !is_importable {
+        return;
+    }
+    let in_full = |reason| format!("the switch would import in full, because {reason}");
+    report(match predict_switch(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config)) {
+        Ok(Ok(compared)) => CheckResult::passed(
+            SUBJECT,
+            format!("the switch would use the prepared store, which is at entry {}", compared.index),
+        ),
+        Ok(Err(reason @ Unfit::Absent)) => CheckResult::passed(SUBJECT, in_full(reason)),
+        Ok(Err(reason @ Unfit::TooLarge(_))) => CheckResult::warning(
+            SUBJECT,
+            in_full(reason) + "; start Kontiki with a larger --quota-backend-bytes",
+        ),
+        Ok(Err(reason)) => CheckResult::warning(
+            SUBJECT,
+            in_full(reason) + "; run `kontiki migrate prepare --follow` with these flags until the switch",
+        ),
+        Err(error) => CheckResult::warning(SUBJECT, error),
+    });
 }
 
 fn check_rows(config: &Config, preview: &ImportPreview, report: ReportCheck<'_>) -> Option<DatabaseSummary> {

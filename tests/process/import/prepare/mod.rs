@@ -3,11 +3,12 @@
 //! A switch that cannot use the preparation imports in full, and so serves the right data too. Every test therefore
 //! also states which [`Import`] it expects. This module has the helpers, and the tests of single runs beside a sole
 //! voter. `follow` tests `--follow`, `unfit` the preparations that must not be used, `crashes` kills at each file
-//! operation, and `clusters` switches three members.
+//! operation, `loaded` fills the quota, and `clusters` switches three members.
 
 mod clusters;
 mod crashes;
 mod follow;
+mod loaded;
 mod unfit;
 
 use std::fs;
@@ -321,12 +322,12 @@ fn later_runs_apply_what_the_wal_has_gained(etcd: &Binary) -> Result<()> {
 }
 
 #[test]
-fn preparation_changes_and_locks_no_file_of_etcd_and_opens_no_connection() -> Result<()> {
+fn preparation_changes_and_locks_no_file_of_etcd_and_connects_only_to_its_member() -> Result<()> {
     let voter = Voter::start(&Binary::etcd()?)?;
     let data_dir = voter.server.site().data_dir();
     let path = data_dir.with_file_name("trace");
     let output = format!("--output={}", path.display());
-    let binary = traced(subject::kontiki()?, &["-y", "--trace=flock,fcntl,openat,socket", &output]);
+    let binary = traced(subject::kontiki()?, &["-y", "--trace=flock,fcntl,openat,connect", &output]);
     flush(voter.address())?;
     voter.server.process().pause()?;
     let before = read_tree(&data_dir)?;
@@ -337,10 +338,15 @@ fn preparation_changes_and_locks_no_file_of_etcd_and_opens_no_connection() -> Re
     assert!(after == before, "the files have changed: {:?}", after.keys());
 
     let trace = fs::read_to_string(path)?;
-    let words = ["flock(", "SETLK", "O_RDWR", "O_WRONLY", "SOCK_STREAM"];
+    let words = ["flock(", "SETLK", "O_RDWR", "O_WRONLY"];
     let calls = trace.lines().filter(|line| words.iter().any(|word| line.contains(word)));
     let (own, other): (Vec<_>, Vec<_>) = calls.partition(|line| line.contains("/member/prepared"));
     assert!(own.iter().any(|line| line.contains("flock(")) && other.is_empty(), "{own:#?} {other:#?}");
+    let port = format!("htons({})", voter.address().port());
+    assert!(
+        trace.lines().filter(|line| line.contains("connect(")).all(|line| line.contains(&port)),
+        "{trace}"
+    );
     Ok(())
 }
 

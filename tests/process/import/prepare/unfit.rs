@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::client::expect_ok;
@@ -137,6 +138,32 @@ fn preparation_from_before_a_restore_is_not_used() -> Result<()> {
         }
         Ok(voter)
     })
+}
+
+/// The restored member has the same IDs as the old directory, and at first a lower index.
+#[test]
+#[ignore = "waits for the directory to catch up"]
+fn directory_that_a_restore_has_left_behind_fails_the_check_and_the_rehearsal() -> Result<()> {
+    let etcd = Binary::etcd()?;
+    let voter = Voter::start(&etcd)?;
+    let [snapshot, old] =
+        ["snapshot.db", "abandoned"].map(|name| voter.server.site().data_dir().with_file_name(name));
+    flush(voter.address())?;
+    save_snapshot(&etcd, voter.address(), &snapshot)?;
+    let mut voter = voter.restart(&etcd, |site| {
+        anyhow::ensure!(Command::new("cp").arg("-a").args([&site.data_dir(), &old]).status()?.success());
+        restore(&etcd, site, &snapshot)
+    })?;
+    let (flags, old) = (voter.all_flags(), format!("--data-dir={}", old.display()));
+    for _ in 0..2 {
+        voter.prepare()?;
+        for command in ["check", "prepare"] {
+            let args = [&["migrate", command], &as_strs(&flags)[..], &[&old]].concat();
+            assert_exit(&subject::kontiki()?.run(&args, HANG_TIMEOUT)?, 1, "etcd does not use");
+        }
+        (0..3).try_for_each(|_| voter.write())?;
+    }
+    Ok(())
 }
 
 /// Replaces etcd's files with those of a restored `snapshot`, and keeps a preparation.
