@@ -44,7 +44,7 @@ impl Watchers {
                     let moves_back = match &self.table.get(slot).state {
                         WatcherState::Synced => true,
                         WatcherState::Unsynced(position) => revision < position.from,
-                        WatcherState::Removed => false,
+                        WatcherState::Withheld { .. } | WatcherState::Removed => false,
                     };
                     if moves_back {
                         self.mark_unsynced(

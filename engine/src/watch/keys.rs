@@ -28,6 +28,15 @@ impl Keys {
         }
     }
 
+    /// Returns the keys in the form that a permission check takes.
+    pub(super) fn range(&self) -> KeyRange<'_> {
+        match self {
+            Keys::One(key) => KeyRange { key, end: RangeEnd::Single },
+            Keys::Range(key, End::Before(end)) => KeyRange { key, end: RangeEnd::Before(end) },
+            Keys::Range(key, End::Unbounded) => KeyRange { key, end: RangeEnd::Unbounded },
+        }
+    }
+
     /// Returns whether `key` is covered.
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self {

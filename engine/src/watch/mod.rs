@@ -18,6 +18,8 @@
 //!   was full when an event arrived, or if its queued events were discarded because the queues of all streams
 //!   together were full (`backlog`).
 //!
+//! A watcher that has lost its permission is a cursor too, which does not move until that returns (`withhold`).
+//!
 //! A slow client therefore uses bounded memory and does not delay other streams. It also loses no events,
 //! because reclaim waits for it, unless it exceeds the lag limits (`lag`) and a compaction passes it.
 //!
@@ -43,6 +45,7 @@ mod search;
 mod stream;
 mod tracking;
 mod watcher;
+mod withhold;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -71,6 +74,7 @@ pub use progress::ALL_WATCHERS_ID;
 pub use search::{Event, Events, Next};
 pub use tracking::{TRACKING_DURATION, TRACKING_PAUSE};
 pub use watcher::{CreateRequest, Filter, Options};
+pub use withhold::WITHHOLDING_DURATION;
 
 /// Limits and intervals of the watch state machine.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +129,7 @@ pub struct WatchCounts {
     pub streams: usize,
     /// Number of watchers, synced or not.
     pub watchers: usize,
-    /// Number of unsynced watchers.
+    /// Number of unsynced watchers, including the withheld ones.
     pub unsynced: usize,
     /// Number of event responses queued on all streams.
     pub queued: usize,
@@ -165,6 +169,8 @@ pub struct Watchers {
     /// The time of each stream's next periodic progress notification.
     timers: BTreeSet<(Instant, u32)>,
     tracked: TrackedStreams,
+    /// The slots of the withheld watchers, each with the time at which its stream must end.
+    withheld: BTreeSet<(Instant, u32)>,
     lag: LagTracker,
     /// The cached result of [`Watchers::oldest`], and when it was computed.
     oldest: Option<(Instant, Option<Revision>)>,
@@ -204,6 +210,7 @@ impl Watchers {
             progress_requests: BTreeSet::new(),
             timers: BTreeSet::new(),
             tracked: TrackedStreams::default(),
+            withheld: BTreeSet::new(),
             lag: LagTracker::new(config.lag),
             oldest: None,
             groups: Vec::new(),
@@ -563,13 +570,13 @@ impl Watchers {
 
     fn find_oldest(&mut self) -> Option<Revision> {
         let first_unmatched = (self.synced + self.unsynced > 0).then(|| self.complete.revision.next());
-        let mut oldest = first_unmatched;
+        let mut oldest = first_unmatched.into_iter().chain(self.oldest_withheld()).min();
         self.active.retain(|&slot| {
             steps::count();
             let stream = self.streams[slot as usize].as_mut().expect("an active stream is open");
             let unsynced = stream.unsynced.iter().filter_map(|slot| match &self.table.get(slot).state {
                 WatcherState::Unsynced(unsynced) => Some(unsynced.from),
-                WatcherState::Synced | WatcherState::Removed => None,
+                WatcherState::Synced | WatcherState::Withheld { .. } | WatcherState::Removed => None,
             });
             let needed = unsynced
                 .chain(stream.sending.map(|(first, _)| first))
@@ -649,6 +656,11 @@ impl Watchers {
                 self.unsynced -= 1;
                 self.stream(stream).unsynced.remove(slot);
                 self.passes.leave((membership.group, slot));
+            }
+            WatcherState::Withheld { until, .. } => {
+                self.unsynced -= 1;
+                self.stream(stream).withheld -= 1;
+                self.withheld.remove(&(until, slot));
             }
             WatcherState::Removed => unreachable!("watcher {id} was removed twice"),
         }

@@ -46,23 +46,20 @@ impl Watchers {
         self.stream(stream).sending = None;
         self.stream(stream).unsynced = RoundRobin::default();
         for (id, slot) in self.stream(stream).watchers.clone() {
+            let from = self.first_unsent(slot);
             let watcher = self.table.get_mut(slot);
-            let from = match &watcher.state {
-                WatcherState::Unsynced(unsynced) => {
-                    self.synced += 1;
-                    self.unsynced -= 1;
-                    unsynced.from
-                }
-                _ => watcher.min_revision.max(self.complete.revision.next()),
-            };
-            watcher.state = WatcherState::Synced;
+            if let WatcherState::Unsynced(_) = watcher.state {
+                watcher.state = WatcherState::Synced;
+                self.synced += 1;
+                self.unsynced -= 1;
+            }
             watcher.min_revision = from;
             watcher.starts_at_compaction = from == compacted;
             if from < compacted {
                 self.remove(slot);
                 self.stream(stream).reserve_compacted_id(id);
                 self.stream(stream).push(QueueItem::Compacted { id, compacted });
-            } else if from <= current {
+            } else if from <= current && watcher.is_synced() {
                 watcher.state = WatcherState::Unsynced(UnsyncedWatcher { from, at: None, found: None });
                 self.synced -= 1;
                 self.unsynced += 1;

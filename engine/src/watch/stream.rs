@@ -47,6 +47,8 @@ pub(super) struct Stream {
     progress: usize,
     /// The slots of the unsynced watchers, which are served round robin from the front.
     pub unsynced: RoundRobin,
+    /// Number of [withheld](super::withhold) watchers. They are not in `unsynced`.
+    pub withheld: u32,
     /// Whether a watcher has joined a [pass](super::passes) since the stream last waited for others to join.
     pub has_joined: bool,
     /// The start revisions and slots of the watchers that were created with a start revision.
@@ -82,6 +84,7 @@ impl Stream {
             events: 0,
             progress: 0,
             unsynced: RoundRobin::default(),
+            withheld: 0,
             has_joined: false,
             starts: BTreeSet::new(),
             sending: None,
@@ -107,7 +110,9 @@ impl Stream {
 
     /// Returns whether every watcher is synced and starts at or before `current`.
     pub(super) fn can_report_progress(&self, current: Revision) -> bool {
-        self.unsynced.is_empty() && self.starts.last().is_none_or(|(start, _)| *start <= current)
+        self.unsynced.is_empty()
+            && self.withheld == 0
+            && self.starts.last().is_none_or(|(start, _)| *start <= current)
     }
 
     /// Returns whether a watch ID is in use.

@@ -1,6 +1,7 @@
 //! The options and state of a single watcher, and the table that stores all watchers of a thread.
 
 use std::ops::Range;
+use std::time::Instant;
 
 use super::keys::Membership;
 use crate::mvcc::history::record::Record;
@@ -66,7 +67,7 @@ pub(super) struct Watcher {
     pub min_revision: Revision,
     /// Whether `min_revision` was the compaction revision when it was set. Nothing has then kept the versions before it.
     pub starts_at_compaction: bool,
-    /// Whether the watcher is synced, unsynced or removed.
+    /// Whether the watcher is synced, unsynced, withheld or removed.
     pub state: WatcherState,
     /// Number of items in the stream's queue that refer to this watcher's slot.
     pub queued: u32,
@@ -85,6 +86,8 @@ pub(super) enum WatcherState {
     Synced,
     /// The watcher reads its events from the history.
     Unsynced(UnsyncedWatcher),
+    /// The watcher has lost its permission. It continues at revision `from` if that returns before `until`.
+    Withheld { from: Revision, until: Instant },
     /// The watcher was canceled. Its slot is freed when no queued item refers to it any more.
     Removed,
 }
@@ -168,7 +171,7 @@ impl Watcher {
     pub(super) fn unsynced_mut(&mut self) -> Option<&mut UnsyncedWatcher> {
         match &mut self.state {
             WatcherState::Unsynced(unsynced) => Some(unsynced),
-            WatcherState::Synced | WatcherState::Removed => None,
+            WatcherState::Synced | WatcherState::Withheld { .. } | WatcherState::Removed => None,
         }
     }
 

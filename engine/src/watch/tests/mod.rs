@@ -6,6 +6,7 @@
 mod backlog;
 mod cases;
 mod passes;
+mod withhold;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
