@@ -221,6 +221,25 @@ impl Method {
         matches!(self, Method::Kv(Put | DeleteRange | Txn) | Method::LeaseGrant | Method::LeaseRevoke)
     }
 
+    /// Returns whether this method changes users or roles, or whether authentication is enabled.
+    pub(crate) fn changes_auth(self) -> bool {
+        use Method::*;
+        matches!(
+            self,
+            AuthEnable
+                | AuthDisable
+                | AuthUserAdd
+                | AuthUserDelete
+                | AuthUserChangePassword
+                | AuthUserGrantRole
+                | AuthUserRevokeRole
+                | AuthRoleAdd
+                | AuthRoleDelete
+                | AuthRoleGrantPermission
+                | AuthRoleRevokePermission
+        )
+    }
+
     /// Returns whether this method belongs to the gRPC health service, which needs neither credentials nor data.
     pub fn is_health_check(self) -> bool {
         matches!(self, Method::HealthCheck | Method::HealthList | Method::HealthWatch)

@@ -206,7 +206,7 @@ pub(crate) fn load_jwt(config: &Config, log: &Logger) -> Result<Option<Arc<Jwt>>
     if !jwt.unknown_options().is_empty() {
         log.warn("unknown JWT options", &[("keys", &jwt.unknown_options().to_vec())]);
     }
-    match jwt.sign("", 0, 0) {
+    match jwt.sign("", service::PasswordId::of_hash(b""), 0, 0) {
         Ok(_) | Err(SignError::VerifyOnly) => {}
         Err(error) => log.warn("no user can log in with a password", &[("error", &error.to_string())]),
     }

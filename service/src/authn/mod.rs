@@ -6,7 +6,7 @@
 //!
 //! A simple token contains the index of the Raft entry that created it. If this member has not applied that
 //! entry yet, the call waits for a read index, after which every token that existed when the call arrived is
-//! known.
+//! known. A call whose JWT names a password that this member may not have applied yet waits in the same way.
 
 mod authorize;
 pub(crate) mod passwords;
@@ -22,6 +22,7 @@ use net::grpc::Metadata;
 use crate::config::Config;
 use crate::ids::ClientId;
 use crate::jwt::JwtVerifier;
+use crate::password_id::PasswordId;
 use crate::route::Method;
 
 /// The credentials that a call presents.
@@ -157,6 +158,9 @@ pub(crate) trait Users {
 
     /// Looks up a simple token; see [`ReadStore::lookup_token`].
     fn find_token(&self, now: Instant, token: &str) -> Result<TokenLookup, ApiError>;
+
+    /// Returns the ID of the password of the user `name`, or `None` if there is no such user.
+    fn password_id(&self, name: &str) -> Option<PasswordId>;
 }
 
 impl<S: ReadStore> Users for S {
@@ -167,6 +171,10 @@ impl<S: ReadStore> Users for S {
 
     fn find_token(&self, now: Instant, token: &str) -> Result<TokenLookup, ApiError> {
         self.lookup_token(now, token)
+    }
+
+    fn password_id(&self, name: &str) -> Option<PasswordId> {
+        PasswordId::of_user(self.auth(), name)
     }
 }
 
@@ -221,7 +229,11 @@ impl Authenticator {
             (Some(token), Some(verifier)) => {
                 let claims = verifier.verify(token, config.clock.unix_seconds(now));
                 let claims = claims.ok_or(ApiError::InvalidAuthToken)?;
-                return Ok(AuthnResult::Resolved(Caller::User(claims.username.clone(), claims.revision)));
+                return match claims.matches_password(revision, || users.password_id(&claims.username)) {
+                    true => Ok(AuthnResult::Resolved(Caller::User(claims.username.clone(), claims.revision))),
+                    false if claims.revision > revision => Ok(AuthnResult::NeedsReadIndex),
+                    false => Err(ApiError::InvalidAuthToken),
+                };
             }
             (Some(token), None) => match users.find_token(now, token)? {
                 TokenLookup::User(name) => Some(name),
@@ -299,6 +311,10 @@ mod tests {
                 _ => Err(ApiError::InvalidAuthToken),
             }
         }
+
+        fn password_id(&self, name: &str) -> Option<PasswordId> {
+            (name == "ann").then(|| PasswordId::of_hash(b"hash"))
+        }
     }
 
     fn user(name: &str, revision: u64) -> Result<AuthnResult, ApiError> {
@@ -333,10 +349,29 @@ mod tests {
     }
 
     #[test]
+    fn jwt_for_another_password_is_invalid_unless_the_member_may_be_behind() {
+        let (now, users) = (Instant::now(), FakeUsers(Some(4)));
+        let jwt = Arc::new(Jwt::open("sign-method=HS256,priv-key=x", |_| Ok(b"secret".to_vec())).unwrap());
+        let config = Config { jwt: Some(Arc::clone(&jwt)), ..testing::config(now) };
+        let check = |name, hash: &[u8], revision| {
+            let token = jwt.sign(name, PasswordId::of_hash(hash), revision, 1_800_000_000).unwrap();
+            let credentials = Credentials::from_parts(Some(token.as_bytes()), None);
+            Authenticator::new(&config).authenticate(now, Method::Status, &credentials, &config, &users)
+        };
+        for revision in [3, 4, 5] {
+            assert_eq!(check("ann", b"hash", revision), user("ann", revision));
+            let refusal =
+                if revision > 4 { Ok(AuthnResult::NeedsReadIndex) } else { Err(ApiError::InvalidAuthToken) };
+            assert_eq!(check("ann", b"other", revision), refusal);
+            assert_eq!(check("deleted", b"hash", revision), refusal);
+        }
+    }
+
+    #[test]
     fn token_that_another_thread_has_rejected_is_not_verified_again() {
         let (now, users) = (Instant::now(), FakeUsers(Some(4)));
         let jwt = Arc::new(Jwt::open("sign-method=HS256,priv-key=x", |_| Ok(b"secret".to_vec())).unwrap());
-        let token = jwt.sign("ann", 3, 1_800_000_000).unwrap();
+        let token = jwt.sign("ann", PasswordId::of_hash(b"hash"), 3, 1_800_000_000).unwrap();
         let config = Config { jwt: Some(jwt), ..testing::config(now) };
         let mut credentials = Credentials::from_parts(Some(token.as_bytes()), None);
         let check = |credentials: &Credentials| {

@@ -10,6 +10,7 @@ use storage::seeded;
 use crate::ids::{CallKey, ClientId};
 use crate::jwt::{Jwt, SignError};
 use crate::limits::fair_queue::FairQueue;
+use crate::password_id::PasswordId;
 
 /// Maximum password length in bytes. bcrypt ignores any further bytes, and Go's implementation rejects longer
 /// passwords.
@@ -82,12 +83,13 @@ impl PasswordJob {
                 PasswordOutcome::HashOrToken(hash.format_for_version(bcrypt::Version::TwoA).into_bytes())
             }
             Some(hash) => {
+                let id = PasswordId::of_hash(&hash);
                 let hash = String::from_utf8(hash).unwrap_or_default();
                 match (bcrypt::verify(password, &hash).unwrap_or(false), token) {
                     (false, _) => PasswordOutcome::Mismatch,
                     (true, None) => PasswordOutcome::HashOrToken(random.map(letter).to_vec()),
                     (true, Some(UnsignedJwt { jwt, user, revision, unix_seconds })) => {
-                        PasswordOutcome::Jwt(jwt.sign(&user, revision, unix_seconds))
+                        PasswordOutcome::Jwt(jwt.sign(&user, id, revision, unix_seconds))
                     }
                 }
             }

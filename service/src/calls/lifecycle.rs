@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use engine::error::ApiError;
 use engine::replica::view::{ReadStore, StartupPhase};
 use engine::replica::{CallId, Replica};
-use net::grpc::Status;
+use net::grpc::{Code, Status};
 
 use crate::calls::open_call::OpenCall;
 use crate::calls::resources::CallResources;
@@ -20,6 +20,7 @@ use crate::connections::{Admission, Connections, ServedConnection, Victims};
 use crate::error::RpcError;
 use crate::forward::ResponseBatch;
 use crate::ids::{CallKey, ConnId};
+use crate::watch::PERMISSION_LOST_MESSAGE;
 
 /// The number of calls of closed connections that one iteration releases. The input of an iteration starts fewer.
 const CLOSED_CALLS_MAX: usize = 16 << 10;
@@ -194,6 +195,14 @@ impl OpenCalls {
             if server.is_some_and(|server| self.resources.leader_check.must_end(call_key.call, server)) {
                 self.end(call_key, &RpcError::from(ApiError::NoLeader).into());
             }
+        }
+    }
+
+    /// Ends the watch streams with a watcher whose permission has not returned in time.
+    #[inline]
+    pub(crate) fn end_denied_watches(&mut self, now: Instant) {
+        while let Some(call_key) = self.resources.watches.poll_denied(now) {
+            self.cut_short(call_key, &Status::new(Code::Unavailable, PERMISSION_LOST_MESSAGE));
         }
     }
 

@@ -278,6 +278,7 @@ impl Dispatcher {
             }
             self.open.resources.watches.advance(now, store)?;
             self.open.check_leader(now, self.config.no_leader_timeout, store);
+            self.open.end_denied_watches(now);
             self.open.wake_watches();
         }
         // Another thread may have exceeded the limit while this one has the largest client.
@@ -333,7 +334,7 @@ impl Dispatcher {
         if let Some(error) = store.status().rejection() {
             self.open.end_where(error, |state| is_waiting(state) || matches!(state, CallState::Watch(_)));
         }
-        if let Err(miss) = self.open.resources.watches.resume(store) {
+        if let Err(miss) = self.open.resources.watches.resume(now, store) {
             return store.fetch(&miss, CallId::DETACHED).map(|()| false);
         }
         self.is_suspended = false;

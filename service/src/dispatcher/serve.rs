@@ -322,6 +322,8 @@ impl CallRunner<'_> {
         // A read that is not local asks for a read index anyway.
         let must_wait = match (freshness, &request) {
             (Freshness::Local, _) | (_, Request::Read(_)) => false,
+            // The log entry names only the user, so a token that has just been revoked must be found out here.
+            (Freshness::IfInDoubt, _) if step.method.changes_auth() && caller.user_name().is_some() => true,
             (Freshness::IfInDoubt, _) => store.as_replica().is_some_and(|replica| replica.is_auth_changing()),
             // Another member refuses a transfer in any case, and says so even without a quorum.
             _ if step.method == Method::MoveLeader => {

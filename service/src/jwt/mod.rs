@@ -1,8 +1,9 @@
 //! JSON Web Tokens (RFC 7519) for `--auth-token=jwt`.
 //!
 //! A signed token identifies its user to any member that has the verification key. Members therefore store no
-//! tokens, and tokens remain valid across restarts. The claims are the same as etcd's: `username`, the auth
-//! `revision`, and `exp`.
+//! tokens, and tokens remain valid across restarts. The claims are etcd's `username`, auth `revision` and `exp`, and
+//! `kontiki_password_id`, which ties the token to the user's password. etcd ignores that claim, and a token of another
+//! issuer need not have it.
 //!
 //! This module reads the options, and encodes and decodes tokens. `keys` parses the keys and computes the
 //! signatures. The usual JWT crates are not used, because they lack ES512 and several of the key formats that
@@ -11,6 +12,7 @@
 mod error;
 mod keys;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::io;
@@ -24,6 +26,8 @@ use net::gocompat::duration::GoDuration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+
+use crate::password_id::PasswordId;
 
 /// The lifetime of a token if the option `ttl` is not set, as in etcd.
 const TTL_DEFAULT_SECONDS: u64 = 300;
@@ -54,9 +58,27 @@ pub struct Claims {
     not_before: u64,
     /// The time from which the token is no longer valid, in seconds since the Unix epoch.
     expiry: u64,
+    /// The password with which the user has logged in, if the issuer has named it.
+    password: Option<PasswordId>,
+    /// The auth revision at which the user was last found to have that password.
+    password_confirmed_at: Cell<Option<u64>>,
 }
 
 impl Claims {
+    /// Returns whether the token is valid for the password that its user has at `auth_revision`. `current` computes the
+    /// ID of that password, and is called only once for each auth revision at which the token is valid.
+    #[inline]
+    pub(crate) fn matches_password(
+        &self,
+        auth_revision: u64,
+        current: impl FnOnce() -> Option<PasswordId>,
+    ) -> bool {
+        let is_known = self.password.is_none() || self.password_confirmed_at.get() == Some(auth_revision);
+        let matches = is_known || self.password == current();
+        self.password_confirmed_at.set(matches.then_some(auth_revision));
+        matches
+    }
+
     fn is_valid_at(&self, unix_seconds: u64) -> bool {
         (self.not_before..self.expiry).contains(&unix_seconds)
     }
@@ -75,6 +97,7 @@ struct Payload {
     revision: f64,
     nbf: Option<f64>,
     exp: Option<f64>,
+    kontiki_password_id: Option<String>,
 }
 
 impl Jwt {
@@ -125,16 +148,23 @@ impl Jwt {
         &self.unknown_options
     }
 
-    /// Issues a token for `username` at the auth `revision`. `unix_seconds` is the current time.
+    /// Issues a token for `username`, who has `password` at the auth `revision`. `unix_seconds` is the current time.
     ///
     /// # Errors
     ///
     /// Returns [`SignError`] if the configuration has no key that can sign.
-    pub fn sign(&self, username: &str, revision: u64, unix_seconds: u64) -> Result<String, SignError> {
+    pub fn sign(
+        &self,
+        username: &str,
+        password: PasswordId,
+        revision: u64,
+        unix_seconds: u64,
+    ) -> Result<String, SignError> {
         let exp = unix_seconds.saturating_add(self.ttl_seconds);
+        let id = URL_SAFE_NO_PAD.encode(password.0);
         let parts = [
             json!({ "alg": self.method, "typ": "JWT" }),
-            json!({ "exp": exp, "revision": revision, "username": username }),
+            json!({ "exp": exp, "kontiki_password_id": id, "revision": revision, "username": username }),
         ];
         let message = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let signature = self.keys.sign(message.as_bytes())?;
@@ -151,11 +181,17 @@ impl Jwt {
         }
         let (header, payload) = message.split_once('.')?;
         let (header, payload): (Header, Payload) = (decode_part(header)?, decode_part(payload)?);
+        let password = match payload.kontiki_password_id {
+            Some(id) => Some(PasswordId(URL_SAFE_NO_PAD.decode(id).ok()?.try_into().ok()?)),
+            None => None,
+        };
         (header.alg == self.method).then(|| Claims {
             username: payload.username,
             revision: payload.revision as u64,
             not_before: payload.nbf.map_or(0, |time| time as u64),
             expiry: payload.exp.map_or(u64::MAX, |time| time as u64),
+            password,
+            password_confirmed_at: Cell::new(None),
         })
     }
 }

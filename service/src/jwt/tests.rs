@@ -19,6 +19,8 @@ const METHODS: [(&str, &str); 13] = [
     ("EdDSA", "ed25519"),
 ];
 
+const PASSWORD: PasswordId = PasswordId([1; 16]);
+
 fn section(name: &str) -> Option<&'static str> {
     let mut sections = include_str!("../../tests/fixtures/jwt/keys.pem").split("# ");
     sections.find_map(|section| section.strip_prefix(&format!("{name}\n")))
@@ -53,7 +55,7 @@ fn private_key_alone_signs_and_verifies_in_every_method_and_format() {
     for (method, key) in METHODS.into_iter().chain([("RS256", "rsa4096"), ("RS256", "rsa2560")]) {
         for private in forms(key, &["", ".traditional", ".without-public"]) {
             let mut verifier = verifier(&format!("sign-method={method},priv-key={private},ttl=60s"));
-            let token = verifier.jwt.sign("ann", 7, 1000).unwrap();
+            let token = verifier.jwt.sign("ann", PASSWORD, 7, 1000).unwrap();
             assert!(accepts(&mut verifier, &token, 1059), "{method} {private}");
             assert!(!accepts(&mut verifier, &token, 1060), "{method} {private}");
         }
@@ -66,8 +68,11 @@ fn public_key_in_every_format_verifies_but_does_not_sign() {
         for public in forms(key, &[".public", ".certificate", ".pkcs1-public"]) {
             let both = open(&format!("sign-method={method},priv-key={key},pub-key={public}")).unwrap();
             let mut verifier = verifier(&format!("sign-method={method},pub-key={public}"));
-            assert!(accepts(&mut verifier, &both.sign("ann", 7, 1000).unwrap(), 1000), "{method} {public}");
-            assert_eq!(verifier.jwt.sign("ann", 7, 1000), Err(SignError::VerifyOnly));
+            assert!(
+                accepts(&mut verifier, &both.sign("ann", PASSWORD, 7, 1000).unwrap(), 1000),
+                "{method} {public}"
+            );
+            assert_eq!(verifier.jwt.sign("ann", PASSWORD, 7, 1000), Err(SignError::VerifyOnly));
         }
     }
 }
@@ -89,7 +94,7 @@ fn token_of_another_issuer_is_accepted_only_with_its_method_and_within_its_lifet
 fn signature_covers_the_whole_token() {
     for (method, key) in METHODS {
         let mut verifier = verifier(&format!("sign-method={method},priv-key={key}"));
-        let [token, other] = ["ann", "bob"].map(|user| verifier.jwt.sign(user, 7, 1000).unwrap());
+        let [token, other] = ["ann", "bob"].map(|user| verifier.jwt.sign(user, PASSWORD, 7, 1000).unwrap());
         let (message, signature) = (other.rsplit_once('.').unwrap().0, token.rsplit_once('.').unwrap().1);
         for changed in [format!("{message}.{signature}"), format!("{message}."), format!("{token}AA")] {
             assert_eq!(verifier.verify(&changed, 1000), None, "{method}");
@@ -107,7 +112,7 @@ fn label_headers_and_surrounding_text_of_a_pem_block_do_not_matter() {
         format!("A comment\n{}{key}More text", section("p256.certificate").unwrap()),
     ] {
         let jwt = Jwt::open("sign-method=ES256,priv-key=file", |_| Ok(file.clone().into_bytes()));
-        assert!(jwt.unwrap().sign("ann", 7, 1000).is_ok(), "{file}");
+        assert!(jwt.unwrap().sign("ann", PASSWORD, 7, 1000).is_ok(), "{file}");
     }
 }
 
@@ -136,14 +141,14 @@ fn ttl_is_any_go_duration() {
 fn key_on_the_wrong_curve_is_loaded_but_does_not_sign() {
     for (method, key) in [("ES256", "p384"), ("ES384", "p256.without-public"), ("ES512", "p256")] {
         let jwt = open(&format!("sign-method={method},priv-key={key}")).unwrap();
-        assert_eq!(jwt.sign("ann", 7, 1000), Err(SignError::WrongCurve));
+        assert_eq!(jwt.sign("ann", PASSWORD, 7, 1000), Err(SignError::WrongCurve));
     }
 }
 
 #[test]
 fn disabled_tokens_are_neither_issued_nor_accepted() {
     let mut verifier = JwtVerifier::new(Arc::new(Jwt::disabled()));
-    assert_eq!(verifier.jwt.sign("ann", 7, 1000), Err(SignError::Disabled));
+    assert_eq!(verifier.jwt.sign("ann", PASSWORD, 7, 1000), Err(SignError::Disabled));
     assert_eq!(verifier.verify(section("HS256.token").unwrap().trim(), 1000), None);
 }
 
@@ -181,7 +186,7 @@ fn invalid_options_are_named_in_the_error() {
 #[test]
 fn signature_is_verified_and_charged_once_whether_or_not_it_is_valid() {
     let mut verifier = verifier("sign-method=ES256,priv-key=p256");
-    let valid = verifier.jwt.sign("ann", 7, 1000).unwrap();
+    let valid = verifier.jwt.sign("ann", PASSWORD, 7, 1000).unwrap();
     let invalid = format!("x{valid}");
     for (token, is_valid) in [(&valid, true), (&invalid, false)] {
         for is_first in [true, false] {
@@ -192,4 +197,25 @@ fn signature_is_verified_and_charged_once_whether_or_not_it_is_valid() {
     // Invalid tokens displace only each other.
     (0..=CACHED_TOKENS_MAX).for_each(|number| _ = verifier.verify(&number.to_string(), 1000));
     assert!(verifier.cache.contains_key(&valid) && verifier.invalid.len() <= CACHED_TOKENS_MAX);
+}
+
+#[test]
+fn password_is_compared_once_for_each_auth_revision() {
+    let mut verifier = verifier("sign-method=HS256,priv-key=secret");
+    let token = verifier.jwt.sign("ann", PASSWORD, 7, 1000).unwrap();
+    let claims = verifier.verify(&token, 1000).unwrap();
+    for revision in [7, 8] {
+        assert!(claims.matches_password(revision, || Some(PASSWORD)));
+        assert!(claims.matches_password(revision, || panic!("the password is compared again")));
+    }
+    for current in [Some(PasswordId([2; 16])), None, None] {
+        assert!(!claims.matches_password(9, || current));
+    }
+}
+
+#[test]
+fn token_of_another_issuer_does_not_depend_on_the_password() {
+    let mut verifier = verifier("sign-method=HS256,priv-key=secret");
+    let claims = verifier.verify(section("HS256.token").unwrap().trim(), 1000).unwrap();
+    assert!(claims.matches_password(9, || Some(PASSWORD)) && claims.matches_password(10, || None));
 }

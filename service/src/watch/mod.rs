@@ -5,6 +5,7 @@
 //! notification in the engine, or a batch that is read from the history on demand.
 
 mod messages;
+mod permissions;
 mod writer;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -35,6 +36,7 @@ use crate::rpc::deferred::DeferredRequests;
 use crate::rpc::header::HeaderIds;
 pub(crate) use messages::is_create;
 use messages::{EventCache, Request};
+use permissions::Permissions;
 use writer::{OutgoingBatch, StopReason, WatchWriter};
 
 /// The number of watchers and queued responses of ended calls that one iteration removes. Its input creates fewer.
@@ -42,10 +44,19 @@ const CLOSING_BUDGET: Budget = Budget(16 << 10);
 
 const EVENTS_LOST_MESSAGE: &str = "etcdserver: the watch is too far behind";
 
+/// The message with which a stream ends if one of its watchers has not regained its permission.
+///
+/// The code is `UNAVAILABLE`, because Go's client then logs in again and creates its watchers again, and so either
+/// continues or learns the reason. It would give up a watcher that is canceled, and a stream that ends with a denial.
+pub(crate) const PERMISSION_LOST_MESSAGE: &str = "etcdserver: the watch has lost its permission";
+
 /// The state that all `Watch` calls share. The state of each call is in the call table.
 #[derive(Debug)]
 pub(crate) struct Watches {
     watchers: Watchers,
+    permissions: Permissions,
+    /// The time of the current iteration. It is `None` until a stream has been opened.
+    now: Option<Instant>,
     /// Maps the engine's stream IDs to their gRPC calls.
     call_keys: BTreeMap<StreamId, CallKey>,
     /// The streams whose calls have ended and that still have watchers, oldest first.
@@ -70,6 +81,8 @@ pub(crate) struct Watches {
 pub(crate) struct WatchCall {
     stream: StreamId,
     credentials: Credentials,
+    /// The length of the name of the token's user, of which [`Permissions`] has a copy.
+    login_bytes: usize,
     outgoing: Option<OutgoingBatch>,
     /// The ID of the watcher to whose key the usage report currently attributes the call's responses.
     metered_watcher: Option<i64>,
@@ -91,6 +104,8 @@ impl Watches {
     pub(crate) fn new(config: &Config) -> Watches {
         Watches {
             watchers: Watchers::new(config.watch),
+            permissions: Permissions::default(),
+            now: None,
             call_keys: BTreeMap::new(),
             closing: VecDeque::new(),
             closing_budget: CLOSING_BUDGET,
@@ -113,9 +128,9 @@ impl Watches {
         self.events_sent
     }
 
-    /// Returns whether some published changes have not been matched against watchers yet.
+    /// Returns whether some published changes, of keys or of permissions, have not been applied to the watchers yet.
     pub(crate) fn has_more(&self) -> bool {
-        self.has_more
+        self.has_more || self.permissions.has_unchecked() && !self.is_suspended
     }
 
     /// Returns the oldest revision that a watcher still needs.
@@ -135,7 +150,8 @@ impl Watches {
     }
 
     /// Moves the watchers to the store that has replaced the previous one; see [`Watchers::rebase`].
-    pub(crate) fn resume(&mut self, store: &impl ReadStore) -> Result<(), CacheMiss> {
+    pub(crate) fn resume(&mut self, now: Instant, store: &impl ReadStore) -> Result<(), CacheMiss> {
+        self.now = Some(now);
         self.event_cache = EventCache::default();
         self.watchers.rebase(&store.view())?;
         self.is_suspended = false;
@@ -149,9 +165,12 @@ impl Watches {
         let stream = self.watchers.open(now, conn.wrapping_mul(31).wrapping_add(call));
         let replaced = self.call_keys.insert(stream, call_key);
         assert!(replaced.is_none(), "{stream:?} of {call_key:?} already belongs to {replaced:?}");
+        self.now = Some(now);
+        self.permissions.open(stream, &credentials);
         WatchCall {
             stream,
             credentials,
+            login_bytes: 0,
             outgoing: None,
             metered_watcher: None,
             prefetched: (0, Seq(0)..Seq(0)),
@@ -164,6 +183,7 @@ impl Watches {
     pub(crate) fn close(&mut self, call: &WatchCall) {
         let removed = self.call_keys.remove(&call.stream);
         assert!(removed.is_some(), "{:?} was closed twice", call.stream);
+        self.permissions.close(call.stream);
         if !self.watchers.close_in_slices(call.stream, &mut self.closing_budget) {
             self.closing.push_back(call.stream);
         }
@@ -187,13 +207,16 @@ impl Watches {
 
     /// Returns the bytes used by a call's credentials, watchers and queued responses.
     pub(crate) fn retained_bytes(&self, call: &WatchCall) -> usize {
-        call.credentials.memory_bytes() + call.deferred.bytes() + self.watchers.memory_bytes(call.stream)
+        call.credentials.memory_bytes()
+            + call.login_bytes
+            + call.deferred.bytes()
+            + self.watchers.memory_bytes(call.stream)
     }
 
     /// Handles a request of a stream: creates or cancels a watcher, or requests a progress notification.
     ///
-    /// `authenticate` determines the user of the stream. Permissions are checked only when a watcher is
-    /// created, so later changes do not cancel it. `audited` is the stream's audit record.
+    /// `authenticate` determines the user of the stream, whose permissions a new watcher needs.
+    /// `audited` is the stream's audit record.
     pub(crate) fn handle_request(
         &mut self,
         now: Instant,
@@ -218,6 +241,12 @@ impl Watches {
                     Ok(caller) => store.auth().check(caller.principal(), Access::Read, keys),
                     Err(error) => Err(*error),
                 };
+                if let (Ok(()), Ok(caller), Some(_)) = (allowed, &caller, &call.credentials.token)
+                    && let Some(name) = caller.user_name()
+                {
+                    call.login_bytes = name.len();
+                    self.permissions.on_login(stream, name, store.auth(), &self.watchers);
+                }
                 let failure = match allowed {
                     Ok(()) => self.watchers.create(stream, &create, &view).map(messages::reason),
                     Err(error) => {
@@ -238,7 +267,8 @@ impl Watches {
         StreamAction::Writable
     }
 
-    /// Matches newly published changes against the watchers, and runs the timers of progress notifications.
+    /// Applies newly published changes of permissions and of keys to the watchers, and runs the timers of progress
+    /// notifications.
     ///
     /// # Errors
     ///
@@ -247,6 +277,10 @@ impl Watches {
         assert!(!self.is_suspended, "watchers were matched against a store that is being replaced");
         let granted = store.scheduler().grant(Task::WatchMatch);
         let mut left = granted;
+        self.now = Some(now);
+        if self.permissions.observe(store.auth()) {
+            self.permissions.check_all(now, &mut self.watchers, store, &mut left);
+        }
         let matched = self.watchers.on_published(now, &store.view(), &mut left);
         store.scheduler().charge(Task::WatchMatch, granted.0 - left.0);
         self.has_more = match matched {
@@ -265,9 +299,21 @@ impl Watches {
         self.watchers.next_tracking_timeout().filter(|_| !self.is_suspended).map_or(Wakeup::Never, Wakeup::At)
     }
 
-    /// Returns when the next periodic progress notifications are due.
+    /// Returns when the next periodic progress notifications are due, or [`Watches::poll_denied`] has a call.
     pub(crate) fn next_tick(&self) -> Wakeup {
-        self.watchers.next_timeout().map_or(Wakeup::Never, Wakeup::At)
+        let times = [self.watchers.next_timeout(), self.watchers.next_denial()];
+        times.into_iter().flatten().min().map_or(Wakeup::Never, Wakeup::At)
+    }
+
+    /// Returns the next call that must end with [`PERMISSION_LOST_MESSAGE`]. None does while a check is unfinished,
+    /// because that may find that the permission has returned.
+    #[inline]
+    pub(crate) fn poll_denied(&mut self, now: Instant) -> Option<CallKey> {
+        if self.permissions.has_unchecked() {
+            return None;
+        }
+        std::iter::from_fn(|| self.watchers.poll_denied(now))
+            .find_map(|stream| self.call_keys.get(&stream).copied())
     }
 
     /// Returns the next call that has new responses to send.
@@ -302,6 +348,12 @@ impl Watches {
     ) -> TurnEnd {
         if self.is_suspended {
             return TurnEnd::Paused;
+        }
+        if self.permissions.observe(store.auth()) {
+            let now = self.now.expect("the stream has been opened");
+            if !self.permissions.check(now, call.stream, &mut self.watchers, store, &mut out.turn.budget) {
+                return out.pause();
+            }
         }
         self.budget = out.turn.budget;
         let mut writer = WatchWriter {

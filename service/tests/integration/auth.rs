@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use engine::types::MemberId;
 use net::pb::authpb::{Permission, permission::Type};
 use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
@@ -10,6 +13,7 @@ use prost::Message;
 
 use super::cluster::TestCluster;
 use super::node::{JWT, Node};
+use super::watch_permissions::change_password;
 use super::{PUT, RANGE, WINDOW, failure, get, put};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -55,6 +59,17 @@ pub(crate) fn node_with_auth() -> (Node, usize) {
 pub(crate) fn token(node: &mut Node, client: usize, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: "pass".into() };
     call_auth::<pb::AuthenticateResponse>(node, client, "Authenticate", &request).token
+}
+
+/// Returns the JWT `token` as etcd would have issued it.
+pub(crate) fn without_password_id(token: &str) -> String {
+    let parts: Vec<&str> = token.split('.').collect();
+    let mut claims: serde_json::Map<_, _> =
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(parts[1]).unwrap()).unwrap();
+    claims.remove("kontiki_password_id").unwrap();
+    let message = format!("{}.{}", parts[0], URL_SAFE_NO_PAD.encode(serde_json::to_vec(&claims).unwrap()));
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"secret"), message.as_bytes());
+    format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature))
 }
 
 pub(crate) fn create(key: &str) -> pb::WatchRequest {
@@ -205,6 +220,59 @@ pub(crate) fn jwt_survives_a_restart_but_not_an_auth_change() {
     node.run_until_idle();
     node.take_response::<pb::AuthRoleAddResponse>(client, stream).unwrap();
     assert_eq!(read(&mut node).unwrap_err(), failure(3, "etcdserver: revision of auth store is old"));
+}
+
+#[test]
+pub(crate) fn jwt_is_invalid_once_its_password_has_changed() {
+    JWT.set(true);
+    let (mut node, client) = node_with_auth();
+    let root = token(&mut node, client, "root");
+    let call = |node: &mut Node, method: &str| {
+        let stream = node.send_with(client, &format!("/etcdserverpb.{method}"), &[("token", &root)], &());
+        node.run_until_idle();
+        node.take_response::<()>(client, stream)
+    };
+    change_password(&mut node, "ann");
+    assert_eq!(call(&mut node, "Auth/UserList"), Ok(()));
+    change_password(&mut node, "root");
+    for method in
+        ["Auth/UserList", "Auth/AuthDisable", "Maintenance/Snapshot", "Maintenance/Status", "KV/Compact"]
+    {
+        assert_eq!(call(&mut node, method), Err(failure(16, "etcdserver: invalid auth token")), "{method}");
+    }
+}
+
+#[test]
+fn member_that_has_missed_a_new_password_accepts_only_the_new_token() {
+    for uses_jwt in [false, true] {
+        JWT.set(uses_jwt);
+        let mut cluster = TestCluster::led_by_first(3);
+        let (leader, third) = (cluster.connect(0), cluster.connect(2));
+        let conn = cluster.nodes[0].conn(leader);
+        cluster.nodes[0].dispatcher.connections_mut().set_client_cert(conn, &super::certificate("root"));
+        enable_auth(&mut cluster, leader);
+        let log_in = |cluster: &mut TestCluster, password: &str| {
+            let login = pb::AuthenticateRequest { name: "root".into(), password: password.into() };
+            let path = "/etcdserverpb.Auth/Authenticate";
+            cluster.call::<pb::AuthenticateResponse>(0, leader, path, &login).unwrap().token
+        };
+        let old = log_in(&mut cluster, "pass");
+        cluster.run_for(Duration::from_millis(500));
+
+        cluster.unreachable_member = Some(MemberId(3));
+        let (name, password) = ("root".into(), "new".into());
+        let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        cluster.call::<()>(0, leader, "/etcdserverpb.Auth/UserChangePassword", &change).unwrap();
+        let new = log_in(&mut cluster, "new");
+        cluster.unreachable_member = None;
+        let streams = [("old", &old), ("new", &new)].map(|(name, token)| {
+            let role = pb::AuthRoleAddRequest { name: name.into() };
+            cluster.nodes[2].send_with(third, "/etcdserverpb.Auth/RoleAdd", &[("token", token)], &role)
+        });
+        cluster.run_for(Duration::from_secs(1));
+        let outcomes = streams.map(|stream| cluster.nodes[2].take_response::<()>(third, stream));
+        assert_eq!(outcomes, [Err(failure(16, "etcdserver: invalid auth token")), Ok(())], "{uses_jwt}");
+    }
 }
 
 /// Regression test: a follower listed keys that were attached while it waited for the leader's reply, without

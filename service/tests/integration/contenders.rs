@@ -20,6 +20,7 @@ use service::{ClientMemory, ConcurrencyCall, LocalCaller, WallClock};
 use super::auth::{node_with_auth, token};
 use super::local::call_as;
 use super::node::{CLIENT_MEMORY, JWT, Node, ON_FRONTEND};
+use super::watch_permissions::{Login, change_password};
 use super::{WINDOW, certificate, put, range};
 
 /// Runs `test` for locks and for elections, without and with a frontend thread.
@@ -421,14 +422,6 @@ fn withdrawal_outlasts_a_long_outage() {
     });
 }
 
-/// The ways in which a client can prove that it is `root`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Login {
-    SimpleToken,
-    Jwt,
-    Certificate,
-}
-
 impl Contest {
     /// Returns a member on which lease 1 has won, and the client and the stream of a new call by `root` with lease 2.
     fn with_call_by_root(method: Method, login: Login) -> (Contest, usize, u32) {
@@ -462,12 +455,7 @@ impl Contest {
     }
 
     fn change_password(&self) {
-        let change = pb::AuthUserChangePasswordRequest {
-            name: "root".into(),
-            password: "new".into(),
-            ..Default::default()
-        };
-        self.call::<()>("Auth/UserChangePassword", &change);
+        change_password(&mut self.node.borrow_mut(), "root");
     }
 
     fn expire_tokens(&self) {
@@ -483,16 +471,18 @@ impl Contest {
 fn waiter_whose_token_has_become_invalid_fails_and_leaves_no_key() {
     for_all_contests(|method| {
         for login in [Login::SimpleToken, Login::Jwt, Login::Certificate] {
-            for invalidate in [Contest::change_password, Contest::expire_tokens] {
+            for (invalidate, code) in [(Contest::change_password as fn(&_), 14), (Contest::expire_tokens, 2)]
+            {
                 let (contest, client, stream) = Contest::with_call_by_root(method, login);
                 let mut waiter = pin!(contest.serve());
                 assert_eq!(contest.run(waiter.as_mut(), Contest::STEPS), None);
                 invalidate(&contest);
                 contest.revoke(1);
+                contest.time_out();
                 assert_eq!(contest.run(waiter, Contest::STEPS), Some(()));
                 let status = contest.node.borrow_mut().stream(client, stream).status;
                 let expected =
-                    if login == Login::Certificate { (Some(0), vec![2]) } else { (Some(2), vec![]) };
+                    if login == Login::Certificate { (Some(0), vec![2]) } else { (Some(code), vec![]) };
                 assert_eq!((status, contest.contenders()), expected, "{method:?}, {login:?}");
             }
         }
@@ -504,21 +494,40 @@ fn observer_whose_token_has_become_invalid_learns_of_no_later_leader() {
     for on_frontend in [false, true] {
         ON_FRONTEND.set(on_frontend);
         for login in [Login::SimpleToken, Login::Jwt, Login::Certificate] {
-            for invalidate in [Contest::change_password, Contest::expire_tokens] {
+            for (invalidate, code) in [(Contest::change_password as fn(&_), 14), (Contest::expire_tokens, 0)]
+            {
                 let (contest, client, stream) = Contest::with_call_by_root(Method::ElectionObserve, login);
                 let mut observer = pin!(contest.serve());
                 assert_eq!(contest.run(observer.as_mut(), Contest::STEPS), None);
                 invalidate(&contest);
                 contest.call::<()>("KV/Put", &put("name/3", "later"));
                 contest.revoke(1);
+                contest.time_out();
                 contest.run(observer, Contest::STEPS);
                 let node = &mut *contest.node.borrow_mut();
                 let leaders = node.messages::<()>(client, stream).len();
-                let expected = if login == Login::Certificate { (2, None) } else { (1, Some(0)) };
+                let expected = if login == Login::Certificate { (2, None) } else { (1, Some(code)) };
                 assert_eq!((leaders, node.stream(client, stream).status), expected, "{login:?}");
             }
         }
     }
+}
+
+#[test]
+fn observer_whose_password_has_changed_learns_of_no_later_value() {
+    let (contest, client, stream) = Contest::with_call_by_root(Method::ElectionObserve, Login::SimpleToken);
+    let mut observer = pin!(contest.serve());
+    assert_eq!(contest.run(observer.as_mut(), Contest::STEPS), None);
+    contest.change_password();
+    contest.call::<()>("KV/Put", &pb::PutRequest { lease: 1, ..put("name/1", "proclaimed") });
+    assert_eq!(contest.run(observer.as_mut(), Contest::STEPS), None);
+    contest.time_out();
+    assert_eq!(contest.run(observer, Contest::STEPS), Some(()));
+    let node = &mut *contest.node.borrow_mut();
+    assert_eq!(
+        (node.messages::<()>(client, stream).len(), node.stream(client, stream).status),
+        (1, Some(14))
+    );
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use net::pb::etcdserverpb::{self as pb, request_op};
 use service::ConnKind;
 
-use super::auth::{node_with_auth, token};
+use super::auth::{node_with_auth, token, without_password_id};
 use super::node::{INPUT_UNITS, JWT, Node, ON_FRONTEND};
 use super::{ALARM, DELETE, PUT, RANGE, TXN, WINDOW, get, get_op, put, put_op, range};
 
@@ -187,7 +187,9 @@ fn user_who_does_not_exist_adds_nothing_to_the_log_with_any_method() {
     JWT.set(true);
     on_both_threads(|| {
         let (mut node, client) = node_with_auth();
-        let [root, deleted] = ["root", "ann"].map(|name| token(&mut node, client, name));
+        // Such a token still passes the authentication after its user has been deleted.
+        let [root, deleted] =
+            ["root", "ann"].map(|name| without_password_id(&token(&mut node, client, name)));
         let delete = pb::AuthUserDeleteRequest { name: "ann".into() };
         node.send_with(client, "/etcdserverpb.Auth/UserDelete", &[("token", &root)], &delete);
         node.run_until_idle();

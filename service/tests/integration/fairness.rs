@@ -11,7 +11,7 @@ use prost::Message;
 use service::{ClientMemory, ConnKind};
 use test_client::grpc::frame_message;
 
-use super::auth::{node_with_auth, token};
+use super::auth::{node_with_auth, token, without_password_id};
 use super::node::{CLIENT_MEMORY, INPUT_UNITS, JWT, Node, ON_FRONTEND};
 use super::{PUT, RANGE, WINDOW, failure, fill, get, put, range};
 
@@ -196,7 +196,10 @@ fn writes_without_valid_credentials_do_not_reach_the_log() {
             };
             check(client, &[], 3);
             check(client, &[("token", "letters.99999")], 16);
-            check(client, &[("token", &outdated)], if uses_jwt { 3 } else { 16 });
+            check(client, &[("token", &outdated)], 16);
+            if uses_jwt {
+                check(client, &[("token", &without_password_id(&outdated))], 3);
+            }
             check(unknown, &[], 7);
             // An empty message is a valid request of most methods, and only logins may be proposed
             // anonymously.

@@ -103,6 +103,7 @@ fn authentication_works_on_a_frontend_thread() {
         stream_waits_until_the_member_has_applied_its_token,
         // This test enables JWTs for the rest of the thread's life.
         jwt_survives_a_restart_but_not_an_auth_change,
+        jwt_is_invalid_once_its_password_has_changed,
     ]);
 }
 

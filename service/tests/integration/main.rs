@@ -49,6 +49,7 @@ mod usage;
 mod version;
 mod wal_size;
 mod watch;
+mod watch_permissions;
 
 use std::time::Duration;
 

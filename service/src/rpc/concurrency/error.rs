@@ -5,6 +5,7 @@ use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
 use crate::error::RpcError;
+use crate::watch::PERMISSION_LOST_MESSAGE;
 
 /// The reason why a Lock or Election call failed.
 ///
@@ -54,6 +55,7 @@ impl ConcurrencyError {
         // member. `UNAVAILABLE` has the same effect.
         let code = match RpcError::parse(&text) {
             Some(ApiError::Stopped | ApiError::Stuck | ApiError::TimeoutStuck) => Code::Unavailable,
+            None if text == PERMISSION_LOST_MESSAGE => Code::Unavailable,
             _ => Code::Unknown,
         };
         Status::new(code, text)

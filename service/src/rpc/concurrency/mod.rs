@@ -75,8 +75,8 @@ pub(super) fn begin(message: &[u8]) -> Action<'static> {
 /// # Errors
 ///
 /// Returns the status with which the call fails. As in etcd, an underlying error keeps its text but has the
-/// code `UNKNOWN`. The exceptions are server shutdown and a stuck member, which are `UNAVAILABLE`, and the limit
-/// on client memory, which is `RESOURCE_EXHAUSTED` as for every other method.
+/// code `UNKNOWN`. The exceptions are server shutdown, a stuck member and a wait that has lost its permission, which
+/// are `UNAVAILABLE`, and the limit on client memory, which is `RESOURCE_EXHAUSTED` as for every other method.
 ///
 /// # Panics
 ///

@@ -7,6 +7,7 @@ use std::io::{self, Cursor};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use hyper::rt::{Read, ReadBufCursor, Write};
 use serde_json::{Value, json};
@@ -14,6 +15,11 @@ use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 use tungstenite::protocol::frame::{Frame, FrameHeader};
 
 use super::{CALL_BYTES, GET_KEY, LIMIT_BYTES, Member, Node, SHARE_BYTES};
+use crate::auth::{node_with_auth, token};
+use crate::local::call_as;
+use crate::watch_permissions::{PERMISSION_LOST, delete_ann};
+use crate::{PUT, put};
+use service::LocalCaller;
 use service::http::access::AccessPolicy;
 use service::http::endpoints::{Port, Traffic};
 use service::http::serve::serve;
@@ -333,4 +339,32 @@ fn shutdown_ends_a_watch_even_before_its_first_request() {
         assert_eq!(client.receive_last()["error"]["code"], 14, "{request}");
         assert_eq!(member.0.borrow().dispatcher.connections().local().count(), 0);
     }
+}
+
+#[test]
+fn watches_over_json_and_websockets_end_when_their_user_is_deleted() {
+    let (mut node, client) = node_with_auth();
+    let token = token(&mut node, client, "ann");
+    let member = Member(Rc::new(RefCell::new(node)));
+    let request = r#"{"create_request":{"key":"YQ=="}}"#;
+    let mut websocket = Client::connect(&member, "watch", &format!("Cookie: token={token}\r\n"));
+    assert_eq!(websocket.status(), 101);
+    websocket.send(request);
+    assert_eq!(websocket.receive()[0]["result"]["created"], true);
+    let mut post = Client::connect(&member, "watch", "");
+    let head = format!("POST /v3/watch HTTP/1.1\r\nHost: member\r\nAuthorization: {token}");
+    let text = format!("{head}\r\nContent-Length: {}\r\n\r\n{request}", request.len());
+    post.pipe.to_server.replace(text.into_bytes().into());
+    assert_eq!(post.status(), 200);
+    {
+        let node = &mut *member.0.borrow_mut();
+        delete_ann(node);
+        call_as::<()>(node, LocalCaller::Member, PUT, &put("a", "secret")).unwrap();
+        node.advance_time(Duration::from_secs(5));
+    }
+    let error = websocket.receive_last();
+    assert_eq!((&error["error"]["code"], &error["error"]["message"]), (&json!(14), &json!(PERMISSION_LOST)));
+    post.run();
+    let body = String::from_utf8(post.pipe.to_client.take()).unwrap();
+    assert!(body.contains(PERMISSION_LOST) && !body.contains("events"), "{body}");
 }
