@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 use std::time::Duration;
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::pki_types::CertificateDer;
 use x509_cert::certificate::Raw;
 use x509_cert::crl::CertificateList;
 use x509_cert::der::Decode;
 
 use super::certificate::X509;
+use super::pem;
 
 /// The revocation lists of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,8 +46,7 @@ impl Crl {
     /// Returns [`CrlError::MalformedList`] if any list in the file cannot be parsed.
     pub fn read(file: &[u8]) -> Result<Crl, CrlError> {
         let malformed = |error: &dyn Display| CrlError::MalformedList(error.to_string());
-        let sections = CertificateRevocationListDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>();
-        let sections = sections.map_err(|error| malformed(&error))?;
+        let sections = pem::revocation_lists(file).map_err(|error| malformed(&error))?;
         let lists =
             if sections.is_empty() { vec![file] } else { sections.iter().map(AsRef::as_ref).collect() };
         let (mut serials, mut next_updates) = (BTreeSet::new(), Vec::new());
@@ -72,15 +71,38 @@ impl Crl {
     /// Fails with etcd's error text if one is. A certificate that cannot be parsed also fails, because its serial
     /// number is unknown.
     pub fn check<'a>(&self, chain: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Result<(), CrlError> {
+        self.check_serials(&ChainSerials::of(chain)?)
+    }
+
+    /// Checks that none of the serial numbers in `chain` is revoked.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CrlError::SerialRevoked`] for the first one that is.
+    pub fn check_serials(&self, chain: &ChainSerials) -> Result<(), CrlError> {
+        let revoked = chain.0.iter().find(|serial| self.serials.contains(*serial));
+        revoked.map_or(Ok(()), |serial| Err(CrlError::SerialRevoked(hex(serial))))
+    }
+}
+
+/// The serial numbers of a chain of certificates, which are all that a later list needs to check it.
+#[derive(Clone, Debug)]
+pub struct ChainSerials(Vec<Vec<u8>>);
+
+impl ChainSerials {
+    /// Extracts the serial numbers of `chain`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CrlError::MalformedCertificate`] if a certificate cannot be parsed.
+    pub fn of<'a>(chain: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Result<ChainSerials, CrlError> {
+        let mut serials = Vec::new();
         for certificate in chain {
             let certificate = X509::from_der(certificate)
                 .map_err(|error| CrlError::MalformedCertificate(error.to_string()))?;
-            let serial = strip_leading_zeros(certificate.tbs_certificate().serial_number().as_bytes());
-            if self.serials.contains(&serial) {
-                return Err(CrlError::SerialRevoked(hex(&serial)));
-            }
+            serials.push(strip_leading_zeros(certificate.tbs_certificate().serial_number().as_bytes()));
         }
-        Ok(())
+        Ok(ChainSerials(serials))
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::Error as MalformedPem;
 use rustls::sign::CertifiedKey;
 use x509_cert::der::{Decode, Encode};
 
 use super::certificate::X509;
+use super::pem::{self, PemError};
 use super::pkcs8;
 use super::protocol::Protocol;
 use super::rejection::Rejection;
@@ -18,7 +19,7 @@ use super::trust::TrustStore;
 pub enum KeyPairError {
     /// The certificate file is not valid PEM.
     #[error("tls: the certificate is not valid PEM: {0}")]
-    CertificatePem(pem::Error),
+    CertificatePem(PemError),
     /// The certificate file has no certificate.
     #[error("tls: failed to find any PEM data in certificate input")]
     NoCertificate,
@@ -27,7 +28,7 @@ pub enum KeyPairError {
     Certificate(x509_cert::der::Error),
     /// The key file is not valid PEM.
     #[error("tls: the private key is not valid PEM: {0}")]
-    KeyPem(pem::Error),
+    KeyPem(MalformedPem),
     /// The key file has no private key.
     #[error("tls: failed to find any PEM data in key input")]
     NoKey,
@@ -53,15 +54,15 @@ pub fn parse_key_pair(
     key: &[u8],
     protocol: &Protocol,
 ) -> Result<Arc<CertifiedKey>, KeyPairError> {
-    let chain = parse_certificates(certificates).map_err(KeyPairError::CertificatePem)?;
+    let chain = pem::certificates(certificates).map_err(KeyPairError::CertificatePem)?;
     let Some(first) = chain.first() else {
         return Err(KeyPairError::NoCertificate);
     };
     let certificate_public_key = X509::from_der(first)
         .and_then(|certificate| certificate.tbs_certificate().subject_public_key_info().to_der())
         .map_err(KeyPairError::Certificate)?;
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
-        pem::Error::NoItemsFound => KeyPairError::NoKey,
+    let key = pem::private_key(key).map_err(|error| match error {
+        MalformedPem::NoItemsFound => KeyPairError::NoKey,
         error => KeyPairError::KeyPem(error),
     })?;
     // As in Go, the contents of the PEM block decide its format, and not its label.
@@ -80,7 +81,7 @@ pub fn parse_key_pair(
 pub enum CaBundleError {
     /// The bundle is not valid PEM.
     #[error("the CA bundle is not valid PEM: {0}")]
-    Pem(pem::Error),
+    Pem(PemError),
     /// A certificate in the bundle cannot be parsed.
     #[error("x509: {0}")]
     Certificate(Rejection),
@@ -96,14 +97,10 @@ pub enum CaBundleError {
 /// Returns [`CaBundleError`] if the bundle is malformed or contains no certificate.
 pub fn read_ca_bundle(certificates: &[u8]) -> Result<Arc<TrustStore>, CaBundleError> {
     let mut store = TrustStore::default();
-    for certificate in parse_certificates(certificates).map_err(CaBundleError::Pem)? {
+    for certificate in pem::certificates(certificates).map_err(CaBundleError::Pem)? {
         store.add(&certificate).map_err(CaBundleError::Certificate)?;
     }
     if store.is_empty() { Err(CaBundleError::Empty) } else { Ok(Arc::new(store)) }
-}
-
-fn parse_certificates(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
-    CertificateDer::pem_slice_iter(certificates).collect()
 }
 
 const UNSUPPORTED_KEY: &str = "tls: unsupported private key type; use RSA (2048 to 8192 bits), \

@@ -5,7 +5,7 @@
 //! `listener_tls.go` in its source): which flag values are valid, which certificates are accepted, and how
 //! rejections are logged.
 //!
-//! [`protocol`] selects versions and cipher suites, [`identity`] and [`crl`] parse the files, and [`names`]
+//! [`protocol`] selects versions and cipher suites, [`identity`] and [`crl`] parse the files with [`pem`], and [`names`]
 //! extracts the names from a certificate. [`trust`] verifies chains, and [`verifier`] adds etcd's checks of
 //! client certificates. [`server`] and [`client`] combine these into configurations for accepting and opening
 //! connections. [`own_chain`] applies the same rules to a member's own certificates.
@@ -23,6 +23,7 @@ pub mod identity;
 mod limits;
 pub mod names;
 pub mod own_chain;
+pub mod pem;
 pub mod pkcs8;
 pub mod protocol;
 pub mod rejection;

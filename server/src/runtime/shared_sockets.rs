@@ -1,49 +1,68 @@
 //! Lets one thread shut down the sockets of another, without a second descriptor for each of them.
 #![expect(unsafe_code, reason = "the descriptors belong to another thread, and so cannot be borrowed")]
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::stream::Stream;
 
-/// The descriptors of some open sockets. Clones share the set.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SharedSockets(Arc<Mutex<HashSet<RawFd>>>);
+/// The descriptors of some open sockets, each with a label by which it can be selected. Clones share the set.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedSockets<L = ()>(Arc<Mutex<HashMap<RawFd, L>>>);
 
 /// Keeps a socket in its [`SharedSockets`].
 #[derive(Debug)]
-pub(crate) struct SharedSocket {
-    sockets: SharedSockets,
+pub(crate) struct SharedSocket<L = ()> {
+    sockets: SharedSockets<L>,
     descriptor: RawFd,
 }
 
+impl<L> Default for SharedSockets<L> {
+    fn default() -> SharedSockets<L> {
+        SharedSockets(Arc::default())
+    }
+}
+
 impl SharedSockets {
-    /// Adds the socket of `stream`. The result must be dropped before `stream`, whose descriptor may be reused.
+    /// Works like [`SharedSockets::add_labelled`] without a label.
     pub(crate) fn add(&self, stream: &Stream) -> SharedSocket {
-        let descriptor = stream.descriptor().as_raw_fd();
-        self.lock().insert(descriptor);
-        SharedSocket { sockets: self.clone(), descriptor }
+        self.add_labelled(stream, ())
     }
 
-    /// Shuts down and removes all sockets, and returns their number. Their owner later reads the end of each stream.
+    /// Works like [`SharedSockets::shut_down_where`] for all sockets.
     pub(crate) fn shut_down_all(&self) -> usize {
+        self.shut_down_where(|()| true)
+    }
+}
+
+impl<L> SharedSockets<L> {
+    /// Adds the socket of `stream`. The result must be dropped before `stream`, whose descriptor may be reused.
+    pub(crate) fn add_labelled(&self, stream: &Stream, label: L) -> SharedSocket<L> {
+        let descriptor = stream.descriptor().as_raw_fd();
+        self.lock().insert(descriptor, label);
+        SharedSocket { sockets: SharedSockets(Arc::clone(&self.0)), descriptor }
+    }
+
+    /// Shuts down and removes the sockets whose labels `select` accepts, and returns their number. Their owner later
+    /// reads the end of each stream.
+    pub(crate) fn shut_down_where(&self, mut select: impl FnMut(&L) -> bool) -> usize {
         let mut descriptors = self.lock();
-        let count = descriptors.len();
-        for descriptor in descriptors.drain() {
+        let before = descriptors.len();
+        for (descriptor, _) in descriptors.extract_if(|_, label| select(label)) {
             // SAFETY: The call accesses no memory, and the lock keeps the owner from closing the descriptor. An error
             // only means that the peer has already closed the connection.
             unsafe { libc::shutdown(descriptor, libc::SHUT_RDWR) };
         }
-        count
+        before - descriptors.len()
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashSet<RawFd>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<RawFd, L>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for SharedSocket {
+impl<L> Drop for SharedSocket<L> {
     fn drop(&mut self) {
         self.sockets.lock().remove(&self.descriptor);
     }

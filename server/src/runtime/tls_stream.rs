@@ -11,7 +11,10 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BytesMut;
 use futures_io::{AsyncRead, AsyncWrite};
+use net::tls::crl::ChainSerials;
 use rustls::Connection;
+
+use super::shared_sockets::SharedSocket;
 
 /// Maximum amount of buffered output. Writes wait while the buffer is full.
 const WRITE_BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -26,6 +29,8 @@ const LARGE_BUFFER_BYTES_MIN: usize = 2 * RECORD_BYTES_MAX;
 /// A socket together with a TLS session whose handshake is complete.
 #[derive(Debug)]
 pub struct TlsStream<S> {
+    /// Lets a new revocation list end the connection. This field precedes the socket, so that it is dropped first.
+    _revocable: Option<SharedSocket<ChainSerials>>,
     pub(super) socket: S,
     session: Connection,
     /// Whether a writer is waiting for the socket to become writable.
@@ -33,10 +38,15 @@ pub struct TlsStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
-    /// Wraps `socket` in `session`, which must have completed its handshake on that socket.
-    pub fn new(socket: S, mut session: Connection) -> TlsStream<S> {
+    /// Wraps `socket` in `session`, which must have completed its handshake on that socket. `revocable` is kept for as
+    /// long as the socket is open.
+    pub(crate) fn new(
+        socket: S,
+        mut session: Connection,
+        revocable: Option<SharedSocket<ChainSerials>>,
+    ) -> TlsStream<S> {
         session.set_buffer_limit(Some(WRITE_BUFFER_BYTES_MAX));
-        TlsStream { socket, session, blocked: false }
+        TlsStream { _revocable: revocable, socket, session, blocked: false }
     }
 
     /// Returns the peer's certificate in DER form, or `None` if it presented none.

@@ -178,7 +178,9 @@ async fn finish(
     loop {
         poll_fn(|context| send(&mut session, &mut socket, context)).await?;
         if !session.is_handshaking() {
-            return Ok(Stream::Tls(Box::new(TlsStream::new(socket, session))));
+            let chain = session.peer_certificates().unwrap_or_default();
+            let revocable = steps.tls.configs.make_revocable(&socket, chain).map_err(io::Error::other)?;
+            return Ok(Stream::Tls(Box::new(TlsStream::new(socket, session, revocable))));
         }
         let received = poll_fn(|context| {
             would_block_to_pending(session.read_tls(&mut SyncAdapter { socket: &mut socket, context }))

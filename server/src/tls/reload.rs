@@ -35,6 +35,8 @@ pub struct TlsConfigs {
     pub server: Option<Server>,
     /// The configuration for outgoing connections.
     pub client: Client,
+    /// The revocation list that applies to the other side of every connection, if one is configured.
+    pub revoked: Option<Arc<Crl>>,
     /// The expiry of each certificate file that the configurations were built from.
     pub expiries: Vec<CertificateExpiry>,
 }
@@ -182,6 +184,8 @@ impl TlsFiles {
             }
             None => None,
         };
+        let revoked = listener_trust.as_ref().filter(|_| !self.tls_info.crl_file.is_empty());
+        let revoked = revoked.map(|(_, revoked)| Arc::new(revoked.clone()));
         let checks_host = !self.tls_info.skip_server_verification;
         let trust = match (listener_trust, cas) {
             (Some((roots, revoked)), _) => Trust::Peers { roots, revoked, checks_host },
@@ -197,7 +201,7 @@ impl TlsFiles {
             // The certificate of automatic TLS is not verified, so it keeps working after it has expired.
             expiries.retain(|expiry| !expiry.is_leaf);
         }
-        Ok(TlsConfigs { server, client, expiries })
+        Ok(TlsConfigs { server, client, revoked, expiries })
     }
 
     /// Returns the CAs and the revocation list for client certificates, or `None` if listeners do not require one.

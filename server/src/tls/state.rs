@@ -1,14 +1,17 @@
 //! The state that the acceptor and the connector of one thread share, and the task that reloads the files for all
-//! threads.
+//! threads. That task also ends the connections whose certificates a new revocation list names.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use net::tls::crl::{ChainSerials, CrlError};
+use rustls::pki_types::CertificateDer;
+
 use super::reload::{TlsConfigs, TlsFiles};
 use super::san_check::SanChecker;
-use crate::runtime::{JobKind, Runtime};
+use crate::runtime::{JobKind, Runtime, SharedSocket, SharedSockets, Stream};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::rate_limit::LogRateLimiter;
 
@@ -28,13 +31,19 @@ pub enum ConnectionKind {
 #[derive(Clone, Debug)]
 pub struct SharedConfigs {
     current: Arc<RwLock<TlsConfigs>>,
+    /// The open connections of all threads to which the revocation list applies.
+    revocable: SharedSockets<ChainSerials>,
     /// Whether the address of an incoming connection must match its certificate.
     pub(super) checks_addresses: bool,
 }
 
 impl SharedConfigs {
     pub(super) fn new(configs: TlsConfigs, checks_addresses: bool) -> SharedConfigs {
-        SharedConfigs { current: Arc::new(RwLock::new(configs)), checks_addresses }
+        SharedConfigs {
+            current: Arc::new(RwLock::new(configs)),
+            revocable: SharedSockets::default(),
+            checks_addresses,
+        }
     }
 
     /// Returns the configurations that were last loaded. The result must not be held across an `await`.
@@ -42,8 +51,30 @@ impl SharedConfigs {
         self.current.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn replace(&self, configs: TlsConfigs) {
+    /// Installs `configs`, and shuts down the connections whose certificates they revoke. Returns their number.
+    pub(super) fn replace(&self, configs: TlsConfigs) -> usize {
+        let revoked = configs.revoked.clone();
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
+        revoked.map_or(0, |list| self.revocable.shut_down_where(|chain| list.check_serials(chain).is_err()))
+    }
+
+    /// Makes later revocation lists apply to `socket`, whose handshake has verified `chain`, until the result is dropped.
+    /// That must happen before the socket is closed. Returns `None` if no list is configured.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a list that was loaded during the handshake revokes the chain.
+    pub(super) fn make_revocable(
+        &self,
+        socket: &Stream,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<Option<SharedSocket<ChainSerials>>, CrlError> {
+        // The lock is held until the socket has been added, so either this check or `replace` applies each new list.
+        let current = self.current();
+        let Some(list) = &current.revoked else { return Ok(None) };
+        let serials = ChainSerials::of(chain)?;
+        list.check_serials(&serials)?;
+        Ok(Some(self.revocable.add_labelled(socket, serials)))
     }
 }
 
@@ -101,9 +132,13 @@ impl TlsState {
             match reloaded {
                 None => {}
                 Some(Ok(configs)) => {
-                    self.configs.replace(configs);
+                    let closed = self.configs.replace(configs);
                     let msg = "reloaded the TLS files; new connections use them";
                     self.log.info(msg, &[("tls-info", &files.to_string())]);
+                    if closed > 0 {
+                        let msg = "closed the connections whose certificates have been revoked";
+                        self.log.warn(msg, &[("tls-info", &files.to_string()), ("connections", &closed)]);
+                    }
                 }
                 Some(Err(error)) => {
                     let msg = "failed to reload the TLS files; new connections still use the previous ones";

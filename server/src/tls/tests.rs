@@ -401,9 +401,8 @@ fn member_that_cannot_verify_certificates_starts_and_rejects_them_until_its_file
     assert_eq!(poll(), None);
 }
 
-/// The listener in this test has no revocation list, so only the dialer can reject the connection.
-#[test]
-fn dialer_rejects_a_listener_whose_certificate_is_revoked() {
+/// Returns configurations with a self-signed certificate, whose serial number is 7, for each of `revoked_serials`.
+fn configs_revoking<const N: usize>(revoked_serials: [u64; N], log: &Logger) -> [TlsConfigs; N] {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: String| {
         std::fs::write(dir.path().join(name), text).unwrap();
@@ -416,9 +415,7 @@ fn dialer_rejects_a_listener_whose_certificate_is_revoked() {
     let key_file = write("key", key.serialize_pem());
     let tls_info = TlsInfo { trusted_ca_file: cert_file.clone(), cert_file, key_file, ..TlsInfo::default() };
     let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
-    let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
-    let (_, listener) = TlsFiles::open(&tls_info, &protocol, &log).unwrap();
-    for (revoked_serial, is_accepted) in [(8_u64, true), (7, false)] {
+    revoked_serials.map(|revoked_serial| {
         let list = rcgen::CertificateRevocationListParams {
             this_update: rcgen::date_time_ymd(2020, 1, 1),
             next_update: rcgen::date_time_ymd(2100, 1, 1),
@@ -434,7 +431,53 @@ fn dialer_rejects_a_listener_whose_certificate_is_revoked() {
         };
         let list = list.signed_by(&rcgen::Issuer::from_params(&params, &key)).unwrap().pem().unwrap();
         let tls_info = TlsInfo { crl_file: write("crl", list), ..tls_info.clone() };
-        let (_, dialer) = TlsFiles::open(&tls_info, &protocol, &log).unwrap();
-        assert_eq!(accepts_itself(&TlsConfigs { client: dialer.client, ..listener.clone() }), is_accepted);
-    }
+        TlsFiles::open(&tls_info, &protocol, log).unwrap().1
+    })
+}
+
+/// The listener in this test does not revoke the certificate, so only the dialer can reject the connection.
+#[test]
+fn dialer_rejects_a_listener_whose_certificate_is_revoked() {
+    let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
+    let [other, own] = configs_revoking([8, 7], &log);
+    assert!(accepts_itself(&other));
+    assert!(!accepts_itself(&TlsConfigs { client: own.client, ..other }));
+}
+
+#[test]
+fn new_list_ends_the_accepted_and_the_dialled_connections_that_it_revokes() {
+    on_both_io_backends(async |runtime, _, log| {
+        let [other, own] = configs_revoking([8, 7], log);
+        let (listener, server) = listen_on_loopback(runtime);
+        for revoking_side in 0..2 {
+            let sides = [(); 2].map(|()| {
+                let configs = SharedConfigs::new(other.clone(), false);
+                TlsState::new(runtime, log.clone(), ConnectionKind::Peer, configs, UNREACHABLE_TIMEOUT)
+            });
+            let open = async || {
+                let dialled = handshake::connect(&sides[0], connect(runtime, server).await, "localhost");
+                let accepted = handshake::accept(&sides[1], listener.accept().await.unwrap(), &[]);
+                future::zip(dialled, accepted).await
+            };
+            let (Ok(mut dialled), Ok(mut accepted)) = open().await else { panic!("a handshake has failed") };
+            // A connection that has been closed is forgotten, because its descriptor may be reused.
+            drop(open().await);
+            let configs = &sides[revoking_side].configs;
+            assert_eq!(configs.replace(other.clone()), 0);
+            write(&mut dialled, b"x").await;
+            assert_eq!(read(&mut accepted, &mut [0]).await, 1);
+
+            // Both ends are waiting for input when another thread reloads the list.
+            let closed = future::zip(wait_until_closed(&mut dialled), wait_until_closed(&mut accepted));
+            let (shared, revoking) = (configs.clone(), own.clone());
+            let reload = async { runtime.spawn_blocking(move || shared.replace(revoking)).await };
+            assert_eq!(future::zip(closed, reload).await.1, 1);
+
+            // A handshake that has begun before the reload verifies with the previous list.
+            configs.replace(TlsConfigs { revoked: own.revoked.clone(), ..other.clone() });
+            let outcomes: [_; 2] = open().await.into();
+            let failure = outcomes[revoking_side].as_ref().unwrap_err();
+            assert_eq!(failure.message, "transport: certificate serial 07 revoked");
+        }
+    });
 }

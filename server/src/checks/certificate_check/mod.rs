@@ -19,7 +19,6 @@ use net::tls::identity::read_ca_bundle;
 use net::tls::names::CertNames;
 use net::tls::own_chain::{self, ChainError, Purpose};
 use net::tls::trust::TrustStore;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::config::{ClusterState, Config, Discovery, TlsInfo};
@@ -212,7 +211,8 @@ impl Checker<'_> {
             return None;
         }
         let pem = self.read(file)?;
-        let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).map_while(Result::ok).collect();
+        let certificates = net::tls::pem::certificates(&pem);
+        let certificates = certificates.map_err(|error| self.report(file, error, "Correct the file")).ok()?;
         let Some((leaf, intermediates)) = certificates.split_first() else {
             self.report(file, "it contains no PEM certificate", "Name the certificate's file");
             return None;
