@@ -14,6 +14,12 @@ pub(crate) const DENIALS: [ApiError; 5] = {
     [UserEmpty, UserNotFound, PermissionDenied, InvalidAuthToken, AuthOldRevision]
 };
 
+/// The message with which a watch stream ends if one of its watchers has not regained its permission.
+///
+/// The code is `UNAVAILABLE`, because Go's client then logs in again and creates its watchers again, and so either
+/// continues or learns the reason. It would give up a watcher that is canceled, and a stream that ends with a denial.
+pub(crate) const PERMISSION_LOST_MESSAGE: &str = "etcdserver: the watch has lost its permission";
+
 /// The error with which a call fails: the status code and message of its gRPC trailers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RpcError {

@@ -2,10 +2,8 @@
 #![expect(unsafe_code, reason = "the descriptors belong to another thread, and so cannot be borrowed")]
 
 use std::collections::HashMap;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use super::stream::Stream;
 
 /// The descriptors of some open sockets, each with a label by which it can be selected. Clones share the set.
 #[derive(Clone, Debug)]
@@ -26,7 +24,7 @@ impl<L> Default for SharedSockets<L> {
 
 impl SharedSockets {
     /// Works like [`SharedSockets::add_labelled`] without a label.
-    pub(crate) fn add(&self, stream: &Stream) -> SharedSocket {
+    pub(crate) fn add(&self, stream: &impl AsFd) -> SharedSocket {
         self.add_labelled(stream, ())
     }
 
@@ -38,8 +36,8 @@ impl SharedSockets {
 
 impl<L> SharedSockets<L> {
     /// Adds the socket of `stream`. The result must be dropped before `stream`, whose descriptor may be reused.
-    pub(crate) fn add_labelled(&self, stream: &Stream, label: L) -> SharedSocket<L> {
-        let descriptor = stream.descriptor().as_raw_fd();
+    pub(crate) fn add_labelled(&self, stream: &impl AsFd, label: L) -> SharedSocket<L> {
+        let descriptor = stream.as_fd().as_raw_fd();
         self.lock().insert(descriptor, label);
         SharedSocket { sockets: SharedSockets(Arc::clone(&self.0)), descriptor }
     }

@@ -17,10 +17,9 @@ use crate::calls::resources::CallResources;
 use crate::calls::table::{CallState, Wait};
 use crate::config::Config;
 use crate::connections::{Admission, Connections, ServedConnection, Victims};
-use crate::error::RpcError;
+use crate::error::{PERMISSION_LOST_MESSAGE, RpcError};
 use crate::forward::ResponseBatch;
 use crate::ids::{CallKey, ConnId};
-use crate::watch::PERMISSION_LOST_MESSAGE;
 
 /// The number of calls of closed connections that one iteration releases. The input of an iteration starts fewer.
 const CLOSED_CALLS_MAX: usize = 16 << 10;

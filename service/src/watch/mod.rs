@@ -44,12 +44,6 @@ const CLOSING_BUDGET: Budget = Budget(16 << 10);
 
 const EVENTS_LOST_MESSAGE: &str = "etcdserver: the watch is too far behind";
 
-/// The message with which a stream ends if one of its watchers has not regained its permission.
-///
-/// The code is `UNAVAILABLE`, because Go's client then logs in again and creates its watchers again, and so either
-/// continues or learns the reason. It would give up a watcher that is canceled, and a stream that ends with a denial.
-pub(crate) const PERMISSION_LOST_MESSAGE: &str = "etcdserver: the watch has lost its permission";
-
 /// The state that all `Watch` calls share. The state of each call is in the call table.
 #[derive(Debug)]
 pub(crate) struct Watches {
@@ -305,7 +299,7 @@ impl Watches {
         times.into_iter().flatten().min().map_or(Wakeup::Never, Wakeup::At)
     }
 
-    /// Returns the next call that must end with [`PERMISSION_LOST_MESSAGE`]. None does while a check is unfinished,
+    /// Returns the next call that must end because it has lost its permission. None does while a check is unfinished,
     /// because that may find that the permission has returned.
     #[inline]
     pub(crate) fn poll_denied(&mut self, now: Instant) -> Option<CallKey> {

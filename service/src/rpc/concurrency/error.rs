@@ -4,8 +4,7 @@ use engine::error::ApiError;
 use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
-use crate::error::RpcError;
-use crate::watch::PERMISSION_LOST_MESSAGE;
+use crate::error::{PERMISSION_LOST_MESSAGE, RpcError};
 
 /// The reason why a Lock or Election call failed.
 ///
