@@ -119,18 +119,18 @@ pub(crate) fn check_in_use(
     wal: &Path,
     ask: &dyn Fn() -> Option<MemberReport>,
 ) -> Result<DirectoryUse, ImportError> {
-    let tail = source.resume.map(|point| WalTail::open(wal, source.identity, point.applied_at));
-    let mut tail = tail.transpose()?.flatten();
+    let Some(point) = source.resume else { return Ok(DirectoryUse::Unknown) };
+    // Only a running etcd can have deleted that segment since `source` was read.
+    let Some(mut tail) = WalTail::open(wal, source.identity, point.applied_at)? else {
+        return Ok(DirectoryUse::InUse);
+    };
     let known_index = source.entries.last().map_or(source.applied.index, |last| last.index);
     let (mut monitor, began_at) = (UseMonitor::default(), Instant::now());
     monitor.handle_directory(began_at, source.applied.index..=known_index, None);
     loop {
         let (report, mut last_index) = (ask(), known_index);
         // One new entry is enough.
-        while let Some(tail) = &mut tail
-            && last_index == known_index
-            && tail.read()? > 0
-        {
+        while last_index == known_index && tail.read()? > 0 {
             last_index = last_index.max(tail.last_index());
         }
         match monitor.handle_directory(Instant::now(), source.applied.index..=last_index, report) {
