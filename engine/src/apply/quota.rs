@@ -2,12 +2,12 @@
 //!
 //! The member that receives a request checks the quota against the size of its own files. The quota never
 //! rejects a committed write, because file sizes differ between members and applying must be deterministic.
-//! A member that such a write takes over its quota only raises the NOSPACE alarm.
+//! A member that such a write takes past the quota's reserve only raises the NOSPACE alarm.
 
 use crate::request::{Op, Put, Txn, Write};
 
 /// etcd's estimate of the bytes that a version takes in addition to its key and value.
-const PUT_OVERHEAD: u64 = 256;
+pub(crate) const PUT_OVERHEAD: u64 = 256;
 
 /// etcd's estimate of the bytes that a lease takes.
 const LEASE_COST: u64 = 64;

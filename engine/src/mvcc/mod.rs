@@ -13,6 +13,7 @@
 //! - The [`index`] is a copy-on-write B+tree that maps each key to its newest record. It also holds the
 //!   metadata tables, such as leases, users and members.
 //! - `reclaim` frees the space of the records that a compaction has made obsolete.
+//! - `growth` counts the space that each prefix takes when the store is close to its quota.
 //! - `results` defines what a read returns.
 //!
 //! # Writing and reading
@@ -26,6 +27,7 @@
 //! Long operations take a [`Budget`](scan::Budget), stop when it is used up, and resume in a later call.
 
 mod count;
+pub(crate) mod growth;
 pub mod hash;
 pub mod history;
 pub mod index;
@@ -41,6 +43,7 @@ pub(crate) mod view;
 
 use storage::pager::page::PageNo;
 
+pub use growth::{Prefix, WriteKind};
 pub use hash::rows::{BucketRow, BucketScan, RowKey, RowPurpose};
 pub use range_stream::{RangeChunk, RangeStream, RangeSummary};
 pub use reclaim::{Purge, Reclaim, ReclaimStats};

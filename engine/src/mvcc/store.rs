@@ -18,11 +18,12 @@ use crate::lease::changes::{ChangedLeases, LeaseChanges};
 use crate::lease::record::{self, Lease};
 use crate::membership::{ClusterMembers, MemberChange};
 use crate::mvcc::CacheMiss;
+use crate::mvcc::growth::GrowthTable;
 use crate::mvcc::history::History;
 use crate::mvcc::history::record::{Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
-use crate::mvcc::index::{Index, IndexView, KeyPosition, Root};
+use crate::mvcc::index::{Index, IndexView, KeyPosition, PreviousEntry, Root};
 use crate::mvcc::reclaim::{self, Purge, Reclaim, ReclaimBudget, ReclaimMode};
 use crate::mvcc::results::PrevKv;
 use crate::mvcc::view::View;
@@ -68,6 +69,7 @@ pub struct Store<W> {
     published: (Root, StoreState),
     /// Total bytes of keys and values put since the store was opened.
     put_bytes: u64,
+    growth: GrowthTable,
 }
 
 impl<W: WritePages> Store<W> {
@@ -105,6 +107,7 @@ impl<W: WritePages> Store<W> {
             published_auth: Arc::default(),
             published,
             put_bytes: 0,
+            growth: GrowthTable::default(),
         }
     }
 
@@ -193,7 +196,8 @@ impl<W: WritePages> Store<W> {
             self.attach(key, old_lease, lease)?;
             position = self.index.locate(key)?;
         }
-        Self::write(position, &mut self.history, &new, (created, version, lease))?;
+        let wire_len = Self::write(position, &mut self.history, &new, (created, version, lease))?;
+        self.growth.on_put(main, key, alive.map(|entry| entry.wire_len), wire_len);
         self.change_count += 1;
         self.put_bytes += (key.len() + value.len()) as u64;
         Ok(alive.map(|KeyEntry { seq, wire_len, .. }| PrevKv { seq, wire_len }))
@@ -216,6 +220,7 @@ impl<W: WritePages> Store<W> {
         self.attach(key, entry.lease, LeaseId::NONE)?;
         let position = self.index.locate(key)?;
         Self::write(position, &mut self.history, &new, (entry.created, entry.version, LeaseId::NONE))?;
+        self.growth.on_delete(main, key, entry.wire_len);
         self.change_count += 1;
         Ok(())
     }
@@ -237,14 +242,14 @@ impl<W: WritePages> Store<W> {
         Ok(())
     }
 
-    /// Stores a new version. The index is updated first, because it can have a cache miss and then changes
-    /// nothing, whereas the history append cannot fail.
+    /// Stores a new version, and returns the length of its encoding. The index is updated first, because it can have
+    /// a cache miss and then changes nothing, whereas the history append cannot fail.
     fn write(
         position: KeyPosition<'_, W>,
         history: &mut History,
         new: &NewRecord<'_>,
         (created, version, lease): (Revision, i64, LeaseId),
-    ) -> Result<(), CacheMiss> {
+    ) -> Result<u32, CacheMiss> {
         let entry = KeyEntry {
             seq: history.next_seq(),
             modified: new.main,
@@ -257,7 +262,7 @@ impl<W: WritePages> Store<W> {
         position.put(&entry)?;
         let seq = history.append(new);
         assert_eq!(seq, entry.seq, "the index entry must point to the appended record");
-        Ok(())
+        Ok(entry.wire_len)
     }
 
     /// Ends the open transaction. If it changed anything, the store's revision increases by one.
@@ -334,7 +339,9 @@ impl<W: WritePages> Store<W> {
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn put_lease(&mut self, id: LeaseId, lease: Lease) -> Result<(), CacheMiss> {
         seeded!(ForgetLease, return Ok(()));
-        self.index.put_row(Table::Lease, &record::row(id), &lease.encode())?;
+        if self.index.put_row(Table::Lease, &record::row(id), &lease.encode())? == PreviousEntry::Absent {
+            self.growth.on_lease_granted();
+        }
         self.lease_changes.record(id);
         Ok(())
     }
@@ -346,6 +353,7 @@ impl<W: WritePages> Store<W> {
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn remove_lease(&mut self, id: LeaseId) -> Result<(), CacheMiss> {
         self.index.remove_row(Table::Lease, &record::row(id))?;
+        self.growth.on_lease_removed();
         self.lease_changes.record(id);
         Ok(())
     }
@@ -453,8 +461,8 @@ impl<W: WritePages> Store<W> {
         Ok(self.published)
     }
 
-    /// Writes reclaim's pending state to the index and then calls [`Store::publish`]. Only such a version may
-    /// be checkpointed.
+    /// Writes reclaim's pending state and the growth of prefixes to the index, and then calls [`Store::publish`].
+    /// Only such a version may be checkpointed.
     ///
     /// # Errors
     ///
@@ -465,6 +473,7 @@ impl<W: WritePages> Store<W> {
     /// Panics if the open transaction has changes.
     pub fn publish_for_checkpoint(&mut self) -> Result<(Root, StoreState), CacheMiss> {
         self.reclaim.save(&mut self.index, &self.history)?;
+        self.growth.save(&mut self.index)?;
         self.publish()
     }
 
@@ -545,6 +554,16 @@ impl<W: WritePages> Store<W> {
     /// Returns the total bytes of keys and values put since the store was opened.
     pub fn put_bytes(&self) -> u64 {
         self.put_bytes
+    }
+
+    /// Returns the growth of each prefix.
+    pub(crate) fn growth(&self) -> &GrowthTable {
+        &self.growth
+    }
+
+    /// Returns the growth of each prefix mutably, to start, stop or expire its counts.
+    pub(crate) fn growth_mut(&mut self) -> &mut GrowthTable {
+        &mut self.growth
     }
 
     /// Returns whether compacted data is waiting to be reclaimed.

@@ -239,14 +239,15 @@ impl Replica {
         self.shared.update_views(self.status());
     }
 
-    /// Takes over the health state, the claims and the simple auth tokens of the replica that this one replaces, so that clients
-    /// stay logged in. It takes no tokens if the auth revision differs, because an entry that this member has
-    /// skipped may have invalidated them.
+    /// Takes over the health state, the claims, the growth of prefixes and the simple auth tokens of the replica that
+    /// this one replaces, so that clients stay logged in. It takes no tokens if the auth revision differs, because an
+    /// entry that this member has skipped may have invalidated them.
     pub fn inherit(&mut self, now: Instant, old: &mut Replica) {
         self.health.inherit(now, &mut old.health);
         self.peers.inherit(&mut old.peers);
         self.shared.views.inherit(&mut old.shared.views);
         self.shared.startup = old.shared.startup;
+        self.shared.store.growth_mut().inherit(old.shared.store.growth_mut());
         if (self.auth().enabled, self.auth().revision) == (old.auth().enabled, old.auth().revision) {
             self.tokens.inherit(&old.tokens);
         }

@@ -142,7 +142,7 @@ pub use retention::RetentionHandle;
 pub use retention::checkpoint::{CheckpointJob, Urgency};
 pub use shared::Mode;
 pub use snapshot::transfers::{Direction, EndedTransfer, TransferProgress};
-pub use space::{QuotaCheck, Space, SpaceHandle};
+pub use space::{Demand, Filler, QuotaCheck, Space, SpaceHandle, reserve_end_bytes};
 pub use stats::ReplicaStats;
 pub use writes::timings::WriteTimings;
 pub use writes::{Writes, WritesHandle};
@@ -224,6 +224,11 @@ impl Replica {
     #[inline]
     pub fn space(&self) -> &Space {
         &self.space
+    }
+
+    /// Returns the writes that this member refuses because they have been filling its store, largest growth first.
+    pub fn fillers(&self) -> Vec<Filler<'_>> {
+        self.space.fillers(&self.shared.store)
     }
 
     /// Returns the handle through which writes are checked against the quota.

@@ -419,8 +419,8 @@ impl CallRunner<'_> {
                     (Condition::CompactionHash(revision), Some(replica)) => {
                         replica.integrity_mut().wait_for_hash(revision, id)
                     }
-                    (Condition::Room(bytes), Some(replica)) => {
-                        replica.space_mut().wait_for_room(now, id, bytes);
+                    (Condition::Room(demand), Some(replica)) => {
+                        replica.space_mut().wait_for_room(now, id, demand);
                         true
                     }
                     (Condition::Lease(lease, blocker), Some(replica)) => {

@@ -10,10 +10,9 @@ use engine::error::ApiError;
 use engine::lease::RenewalBlocker;
 use engine::membership::MemberChange;
 use engine::mvcc::{CacheMiss, RangeStream};
-use engine::replica::Replica;
-use engine::replica::StuckCause;
 use engine::replica::message::LeaseTimes;
 use engine::replica::view::ReadStore;
+use engine::replica::{Demand, Replica, StuckCause};
 use engine::request::Write;
 use engine::response::Response;
 use engine::types::{LeaseId, MemberId, Revision};
@@ -139,8 +138,8 @@ pub enum Condition {
     Lease(LeaseId, RenewalBlocker),
     /// The hash of the compaction at this revision is not being computed.
     CompactionHash(i64),
-    /// The quota has room for a write that adds this many bytes.
-    Room(u64),
+    /// The quota has room for a write with this demand.
+    Room(Demand),
 }
 
 /// Work that happens outside the dispatcher.

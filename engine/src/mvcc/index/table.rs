@@ -29,7 +29,7 @@ pub enum Table {
     LeaseKeys = b'L',
     /// Cluster members, keyed by member ID.
     Member = b'm',
-    /// Single named values: the format version, the Raft configuration and the state of reclaim.
+    /// Single named values: the format version, the Raft configuration, the state of reclaim and the growth of prefixes.
     Misc = b'x',
 }
 

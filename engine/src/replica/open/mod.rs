@@ -41,6 +41,7 @@ use crate::lease::record::{self, Lease};
 use crate::membership::record::{CLUSTER_KEY, MemberRow};
 use crate::membership::version::TooOld;
 use crate::membership::{ClusterMembers, change};
+use crate::mvcc::growth::{self, GrowthTable};
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::{self, History};
 use crate::mvcc::index::table::Table;
@@ -668,11 +669,13 @@ fn open_store(
     let auth_rows = read_table(&mut index, &mut loader, disk, Table::Auth, auth::record::parse_row)?;
     let misc = read_table(&mut index, &mut loader, disk, Table::Misc, decode_misc_row)?;
     let (mut saved, mut members, mut parts_last) = (None, None, Seq(0));
+    let mut growth = GrowthTable::default();
     for row in misc {
         match row {
             MiscRow::Reclaim(state) => saved = Some(state),
             MiscRow::Conf(conf) => members = Some(conf),
             MiscRow::HashParts(last) => parts_last = last,
+            MiscRow::Growth(table) => growth = table,
             MiscRow::Other => {}
         }
     }
@@ -686,6 +689,7 @@ fn open_store(
     let mut store = Store::new(index, history, meta.state, alarms, reclaim.with_parts_through(parts_last));
     store.set_members(ClusterMembers::from_rows(members_rows));
     store.set_auth(Auth::from_rows(auth_rows));
+    *store.growth_mut() = growth;
     Ok(OpenedStore { store, loader, leases, members })
 }
 
@@ -694,6 +698,7 @@ enum MiscRow {
     Reclaim(ReclaimCheckpoint),
     Conf(IndexedConfState),
     HashParts(Seq),
+    Growth(GrowthTable),
     Other,
 }
 
@@ -702,6 +707,7 @@ fn decode_misc_row(key: &[u8], row: &[u8]) -> Option<MiscRow> {
         reclaim::ROW => ReclaimCheckpoint::decode(row).map(MiscRow::Reclaim),
         reclaim::PARTS_ROW => Some(MiscRow::HashParts(Seq(u64::from_le_bytes(row.try_into().ok()?)))),
         store::MEMBERS_ROW => IndexedConfState::decode(row).map(MiscRow::Conf),
+        growth::ROW => Some(GrowthTable::decode(row).map_or(MiscRow::Other, MiscRow::Growth)),
         _ => Some(MiscRow::Other),
     }
 }

@@ -1,7 +1,7 @@
 //! Decides whether a database that appears to exceed its quota really does.
 //!
 //! The NOSPACE alarm stops the writes of the whole cluster until an operator disarms it, so it must not follow from
-//! a size that is about to fall by itself. A member's size is too high in two cases:
+//! a size that is about to fall by itself. Nor must the refusal of a filler. A member's size is too high in two cases:
 //!
 //! - Reclaim has not yet freed what a compaction made obsolete. After a crash that includes work which it had done
 //!   before, because the replay of the WAL brings those records back.
@@ -13,6 +13,7 @@
 
 use std::time::Instant;
 
+use super::demand::{self, Demand};
 use super::progress::ReclaimProgress;
 use super::quota::StorageQuota;
 use super::waiters::QuotaWaiters;
@@ -35,7 +36,7 @@ enum ReadIndex {
 #[derive(Debug, Default)]
 pub(super) struct ExcessCheck {
     waiters: QuotaWaiters,
-    /// Whether the writes of other members have taken the database to its quota.
+    /// Whether the writes of other members have exhausted the room of the database.
     has_grown: bool,
     read_index: ReadIndex,
     /// Whether something has changed that [`ExcessCheck::advance`] has not acted on yet.
@@ -60,13 +61,18 @@ impl ExcessCheck {
         self.read_index == ReadIndex::Requested
     }
 
-    /// Makes `call` wait until its write of `cost_bytes` fits, or is known not to.
-    pub(super) fn wait(&mut self, now: Instant, call: Caller, cost_bytes: u64) {
-        self.waiters.push(now, call, cost_bytes);
+    /// Makes `call` wait until its write fits, or is known not to.
+    pub(super) fn wait(&mut self, now: Instant, call: Caller, demand: Demand) {
+        self.waiters.push(now, call, demand);
         self.has_input = true;
     }
 
-    /// Records that the writes of other members have taken the database to its quota.
+    /// Resumes all writes, so that they are checked again after the growth of their prefixes has fallen.
+    pub(super) fn on_growth_expired(&mut self, shared: &mut SharedState) {
+        self.waiters.resume(u64::MAX, &mut shared.events);
+    }
+
+    /// Records that the writes of other members have exhausted the room of the database.
     pub(super) fn on_growth(&mut self) {
         if !self.has_grown {
             self.has_grown = true;
@@ -81,7 +87,7 @@ impl ExcessCheck {
     }
 
     /// Resumes the writes that fit, and fails those that never will or have waited too long. `is_reclaimed` means
-    /// that reclaim can free nothing more. Returns whether the quota is exceeded, so that the alarm must be raised.
+    /// that reclaim can free nothing more. Returns whether the alarm must be raised.
     #[must_use]
     pub(super) fn advance(
         &mut self,
@@ -91,10 +97,10 @@ impl ExcessCheck {
         progress: &ReclaimProgress,
         shared: &mut SharedState,
     ) -> bool {
-        let size = shared.store.db_size();
+        let room_bytes = quota.room_bytes(shared.store.db_size());
         // Costs are estimates, so no write is rejected only because those before it may have taken its room.
-        let has_resumed = self.waiters.resume(quota.room_bytes(size), &mut shared.events);
-        self.has_grown &= quota.is_reached(size);
+        let has_resumed = self.waiters.resume(room_bytes, &mut shared.events);
+        self.has_grown &= demand::is_exhausted(quota, &shared.store);
         if let Err(error) = check_is_open(shared) {
             self.end(error, shared);
         }
@@ -102,6 +108,8 @@ impl ExcessCheck {
         // While an alarm is active, a write would be rejected even if reclaim made room for it.
         let is_futile = is_reclaimed || shared.store.has_alarm(AlarmKind::NoSpace);
         let is_final = self.confirm(now, self.is_active() && is_futile && !has_resumed, shared);
+        let needs_alarm =
+            is_final && is_reclaimed && (self.has_grown || self.waiters.needs_alarm(room_bytes));
         if is_final {
             self.end(ApiError::NoSpace, shared);
         }
@@ -114,7 +122,7 @@ impl ExcessCheck {
         let error = if is_futile { ApiError::DeadlineExceeded } else { ApiError::AwaitingReclaim };
         self.waiters.expire(now, |since| progress.is_stalled(now, since, timeout), error, &mut shared.events);
         self.has_input = has_resumed && self.is_active();
-        is_final && is_reclaimed
+        needs_alarm
     }
 
     /// Returns whether a read index has been reached for a check that `is_due`, and requests one if necessary.

@@ -1,9 +1,12 @@
 //! The rules for a full disk and an exceeded quota, and with them every rule of the NOSPACE alarm.
 //!
+//! A store at its quota refuses only the writes of the prefixes that have been filling it; see `demand`. The others go
+//! on in the *quota's reserve*, and the alarm is the last resort.
+//!
 //! | The alarm is | when |
 //! |---|---|
-//! | raised | a write of this member's client does not fit within the quota, |
-//! | raised | writes of other members have taken this member's database to its quota, or |
+//! | raised | a write of this member's client does not fit in the quota's reserve, or is a filler without a prefix, |
+//! | raised | writes of other members have done the same to this member's database, or |
 //! | raised | full disks leave the cluster without a quorum that can write; see `monitor`. |
 //! | disarmed | by an operator, or, if that is configured, when the database and most disks have room again. |
 //!
@@ -12,11 +15,13 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `quota` | compare the size of the database with the quota |
+//! | `demand` | decide how much room a write needs, from the growth of its prefix |
 //! | `excess`, `waiters` | let writes wait until it is certain that the quota is exceeded |
 //! | `progress` | record when reclaim last advanced |
 //! | `monitor` | track which members' disks are full |
 //! | `reserve` | keep the reserve file, whose space lets a full member recover |
 
+mod demand;
 mod excess;
 mod monitor;
 mod progress;
@@ -35,6 +40,7 @@ use super::shared::SharedState;
 use super::writes::Writes;
 use super::{CallId, Config, Fatal, InternalCall, WritableStore};
 use crate::error::ApiError;
+use crate::mvcc::CacheMiss;
 use crate::mvcc::reclaim::ReclaimMode;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 use crate::types::Revision;
@@ -43,6 +49,9 @@ use monitor::DiskSpaceMonitor;
 use progress::ReclaimProgress;
 use quota::StorageQuota;
 use reserve::DiskReserve;
+
+pub use demand::{Demand, Filler};
+pub use quota::reserve_end_bytes;
 
 /// `Defragment` fails if the disk is full and reclaim has not advanced for this long. A disk that has room again stops
 /// counting as full sooner, and `etcdctl` gives up later.
@@ -103,6 +112,11 @@ impl Space {
     /// Returns whether the database has reached seven eighths of its quota.
     pub(super) fn is_nearly_full(&self, store: &WritableStore) -> bool {
         self.quota.is_reached(store.db_size() / 7 * 8)
+    }
+
+    /// Returns the writes that are refused because they have been filling `store`, largest growth first.
+    pub(super) fn fillers<'a>(&self, store: &'a WritableStore) -> Vec<Filler<'a>> {
+        demand::fillers(&self.quota, store)
     }
 
     /// Runs the rules for the disks on a timer tick. Returns whether a checkpoint that has found the disk full
@@ -198,6 +212,7 @@ impl Space {
     ) {
         self.scarce_peak_bytes =
             if self.is_scarce() { self.scarce_peak_bytes.max(shared.store.history().size()) } else { 0 };
+        self.update_growth(shared);
         if !self.excess.is_active() && !self.is_disk_full() {
             return;
         }
@@ -207,6 +222,19 @@ impl Space {
         let is_reclaimed = !shared.store.awaits_reclaim() && !self.awaits_reserve(&shared.store);
         if self.excess.advance(now, is_reclaimed, &self.quota, &self.progress, shared) {
             self.on_quota_exceeded(now, shared, writes);
+        }
+    }
+
+    /// Counts the growth of prefixes while the database is near its quota, and subtracts what reclaim has freed.
+    #[inline]
+    fn update_growth(&mut self, shared: &mut SharedState) {
+        let is_near = self.quota.is_near(shared.store.db_size());
+        shared.store.growth_mut().set_counting(is_near);
+        let compacted = shared.store.published_state().compacted;
+        // If a compaction itself ended the growth, a filler would take half of the room while reclaim is still working.
+        if shared.store.growth().awaits_expiry(compacted) && !shared.store.awaits_reclaim() {
+            shared.store.growth_mut().expire(compacted);
+            self.excess.on_growth_expired(shared);
         }
     }
 
@@ -225,7 +253,7 @@ impl Space {
 
     /// Checks whether the quota is exceeded, after writes were published that this member has not checked against it.
     pub(super) fn on_unchecked_growth(&mut self, store: &WritableStore) {
-        if self.quota.is_reached(store.db_size()) {
+        if demand::is_exhausted(&self.quota, store) {
             self.excess.on_growth();
         }
     }
@@ -281,10 +309,7 @@ pub enum QuotaCheck {
     /// The write may be proposed.
     Fits,
     /// The write does not fit now, and must wait with [`SpaceHandle::wait_for_room`].
-    MustWait {
-        /// The estimated number of bytes that the write adds.
-        cost_bytes: u64,
-    },
+    MustWait(Demand),
 }
 
 /// The driver's access to [`Space`], from [`Replica::space_mut`](super::Replica::space_mut).
@@ -295,32 +320,40 @@ pub struct SpaceHandle<'a> {
 }
 
 impl SpaceHandle<'_> {
-    /// Checks whether a write fits within the storage quota. Deletes and compactions always do.
+    /// Checks whether a write fits within the storage quota, or may use its reserve. Deletes and compactions always fit.
     ///
     /// This check is separate from the admission of the write because it must precede the validation of the request.
     ///
     /// # Errors
     ///
-    /// Returns [`ApiError::NoSpace`], and raises the NOSPACE alarm, if the write would not even fit an empty database.
-    pub fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<QuotaCheck, ApiError> {
-        let cost_bytes = crate::apply::quota::cost(write);
-        if cost_bytes == 0 || cost_bytes <= self.space.quota.room_bytes(self.shared.store.db_size()) {
-            return Ok(QuotaCheck::Fits);
+    /// Returns a [`CacheMiss`] if an index page must be loaded first. The inner result is [`ApiError::NoSpace`] if the
+    /// write would not even fit an empty database, which raises the NOSPACE alarm.
+    pub fn check_quota(
+        &mut self,
+        now: Instant,
+        write: &Write<'_>,
+    ) -> Result<Result<QuotaCheck, ApiError>, CacheMiss> {
+        let (quota, store) = (&self.space.quota, &self.shared.store);
+        let (cost_bytes, size) = (crate::apply::quota::cost(write), store.db_size());
+        if cost_bytes == 0 || quota.fits_below(size, cost_bytes) {
+            return Ok(Ok(QuotaCheck::Fits));
         }
-        if !self.space.quota.is_reached(cost_bytes) {
-            return Ok(QuotaCheck::MustWait { cost_bytes });
+        if quota.is_reached(cost_bytes) {
+            self.space.on_quota_exceeded(now, self.shared, self.writes);
+            return Ok(Err(ApiError::NoSpace));
         }
-        self.space.on_quota_exceeded(now, self.shared, self.writes);
-        Err(ApiError::NoSpace)
+        let demand = Demand::of(write, cost_bytes, quota, store)?;
+        let fits = demand.room_bytes <= quota.room_bytes(size);
+        Ok(Ok(if fits { QuotaCheck::Fits } else { QuotaCheck::MustWait(demand) }))
     }
 
     /// Makes `call` wait after [`QuotaCheck::MustWait`].
     ///
     /// The call is resumed when there is room, and must then be checked again. It fails with [`ApiError::NoSpace`] once
-    /// it is certain that there will be none, which raises the NOSPACE alarm. It times out if neither happens and the
-    /// work that frees space makes no progress for the request timeout.
-    pub fn wait_for_room(&mut self, now: Instant, call: CallId, cost_bytes: u64) {
-        self.space.excess.wait(now, call.into(), cost_bytes);
+    /// it is certain that there will be none. That raises the NOSPACE alarm, unless the growth of the write's prefix is
+    /// the reason. The call times out if the work that frees space makes no progress for the request timeout.
+    pub fn wait_for_room(&mut self, now: Instant, call: CallId, demand: Demand) {
+        self.space.excess.wait(now, call.into(), demand);
     }
 
     /// Returns the outcome of a `Defragment` call that began at `started_at`, when the newest compaction was at

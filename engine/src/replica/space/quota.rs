@@ -1,6 +1,15 @@
-//! Compares the size of the database with the storage quota (etcd's `--quota-backend-bytes`).
+//! Compares the size of the database with the storage quota (etcd's `--quota-backend-bytes`), and with the end of the
+//! quota's reserve, which lies above it.
 
 use std::time::{Duration, Instant};
+
+/// The reserve is this fraction of the quota.
+const RESERVE_DIVISOR: u64 = 5;
+
+/// Returns the size that a database may reach with a quota of `quota_bytes`, which includes the quota's reserve.
+pub fn reserve_end_bytes(quota_bytes: u64) -> u64 {
+    quota_bytes.saturating_add(quota_bytes / RESERVE_DIVISOR)
+}
 
 /// A database has room again below this percentage of the quota, and of its largest size during the alarm.
 const ROOM_PERCENT: u64 = 90;
@@ -13,7 +22,9 @@ const DISARM_DELAY: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct StorageQuota {
     limit_bytes: Option<u64>,
-    /// The database size when the quota last rejected a write. Disarming the alarm clears it.
+    /// The size of the quota's reserve. It is 0 without a limit.
+    reserve_bytes: u64,
+    /// The database size when the quota last called for the alarm. Disarming the alarm clears it.
     exceeded_at_bytes: Option<u64>,
     /// The largest size that the database has had while the current alarms were active.
     alarm_peak_bytes: u64,
@@ -28,6 +39,7 @@ impl StorageQuota {
     pub(super) fn new(limit_bytes: Option<u64>) -> StorageQuota {
         StorageQuota {
             limit_bytes,
+            reserve_bytes: limit_bytes.map_or(0, |limit| reserve_end_bytes(limit) - limit),
             exceeded_at_bytes: None,
             alarm_peak_bytes: 0,
             have_disks_filled: false,
@@ -35,16 +47,39 @@ impl StorageQuota {
         }
     }
 
-    /// Returns the largest cost in bytes of a write that may be added to a database of `size` bytes.
+    /// Returns the room that writes may take in a database of `size` bytes, which includes the reserve.
     #[inline]
     pub(super) fn room_bytes(&self, size: u64) -> u64 {
         if self.exceeded_at_bytes.is_some_and(|exceeded_at| size >= exceeded_at) {
             return 0;
         }
-        self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(size + 1))
+        self.unused_bytes(size)
     }
 
-    /// Records a rejection by a database of `size` bytes. There is no room even for small writes until the database
+    /// Returns the bytes between a database of `size` bytes and the end of the reserve.
+    #[inline]
+    pub(super) fn unused_bytes(&self, size: u64) -> u64 {
+        self.limit_bytes.map_or(u64::MAX, |limit| (limit + self.reserve_bytes).saturating_sub(size + 1))
+    }
+
+    /// Returns whether a write of `cost_bytes` leaves a database of `size` bytes below the quota itself.
+    #[inline]
+    pub(super) fn fits_below(&self, size: u64, cost_bytes: u64) -> bool {
+        cost_bytes.saturating_add(self.reserve_bytes) <= self.room_bytes(size)
+    }
+
+    /// Returns the room that a write of `cost_bytes` needs if its prefix has grown by `growth_bytes` before it.
+    pub(super) fn needed_room_bytes(&self, cost_bytes: u64, growth_bytes: u64) -> u64 {
+        cost_bytes + (growth_bytes + cost_bytes).min(self.reserve_bytes)
+    }
+
+    /// Returns whether a database of `size` bytes is so close to the quota that the growth of prefixes is counted.
+    #[inline]
+    pub(super) fn is_near(&self, size: u64) -> bool {
+        self.is_reached(size + self.reserve_bytes)
+    }
+
+    /// Records that a database of `size` bytes calls for the alarm. There is no room even for small writes until the database
     /// shrinks or the alarm is disarmed.
     pub(super) fn on_exceeded(&mut self, size: u64) {
         self.exceeded_at_bytes = Some(size);
@@ -123,10 +158,10 @@ mod tests {
     #[test]
     fn exceeded_quota_rejects_small_writes_until_space_is_freed_or_the_alarm_is_disarmed() {
         let mut quota = StorageQuota::new(Some(100));
-        assert_eq!([80, 99, 200].map(|size| quota.room_bytes(size)), [19, 0, 0]);
+        assert_eq!([80, 119, 200].map(|size| quota.room_bytes(size)), [39, 0, 0]);
         quota.on_exceeded(80);
-        assert_eq!([80, 79].map(|size| quota.room_bytes(size)), [0, 20]);
+        assert_eq!([80, 79].map(|size| quota.room_bytes(size)), [0, 40]);
         quota.on_alarm_disarmed();
-        assert_eq!(quota.room_bytes(80), 19);
+        assert_eq!(quota.room_bytes(80), 39);
     }
 }

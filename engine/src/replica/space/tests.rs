@@ -1,9 +1,11 @@
 //! Tests of [`Space`] without a replica.
 
-use storage::disk::Output;
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, Output};
 
 use super::*;
 use crate::mvcc::reclaim::ReclaimBudget;
+use crate::mvcc::{Prefix, WriteKind};
 use crate::replica::StuckCause;
 use crate::replica::markers::MarkedState;
 use crate::replica::tests::fixtures::{
@@ -11,38 +13,52 @@ use crate::replica::tests::fixtures::{
     take_outcomes, write_revisions,
 };
 use crate::request::AlarmAction::{Activate, Deactivate};
-use crate::request::Compact;
+use crate::request::{Compact, LeaseGrant, Op as TxnOp, Put, Txn};
+use crate::types::LeaseId;
 
 /// The parts of a leader that has its reserve file, and whose peers are both active.
 struct Member {
     space: Space,
     writes: Writes,
     shared: SharedState,
+    /// The disk of the history.
+    disk: MemDisk,
 }
 
 impl Member {
     fn new(config: Config, now: Instant) -> Member {
         let space = Space::new(&config, true, true);
-        Member { space, writes: Writes::new(1), shared: shared_state(config, leader(), now) }
+        Member {
+            space,
+            writes: Writes::new(1),
+            shared: shared_state(config, leader(), now),
+            disk: MemDisk::new(),
+        }
     }
 
     fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<QuotaCheck, ApiError> {
-        let Member { space, writes, shared } = self;
-        SpaceHandle { space, writes, shared }.check_quota(now, write)
+        let Member { space, writes, shared, .. } = self;
+        SpaceHandle { space, writes, shared }.check_quota(now, write).expect("the index is in memory")
     }
 
     /// Makes a write wait that does not fit.
     fn wait_for_room(&mut self, now: Instant, write: &Write<'_>) {
-        let Ok(QuotaCheck::MustWait { cost_bytes }) = self.check_quota(now, write) else { panic!("no wait") };
-        let Member { space, writes, shared } = self;
-        SpaceHandle { space, writes, shared }.wait_for_room(now, CallId(1), cost_bytes);
+        let Ok(QuotaCheck::MustWait(demand)) = self.check_quota(now, write) else { panic!("no wait") };
+        let Member { space, writes, shared, .. } = self;
+        SpaceHandle { space, writes, shared }.wait_for_room(now, CallId(1), demand);
     }
 
     /// Lets reclaim finish its work.
     fn reclaim(&mut self) {
         let store = &mut self.shared.store;
-        let mut budget = ReclaimBudget { steps: 1000, bytes: 1 << 20 };
-        assert_eq!(store.reclaim(store.published_state().compacted, &mut budget), Ok(false));
+        // The second run rewrites the chunk that the first has finished.
+        for _ in 0..2 {
+            while let Some((token, op)) = store.history_mut().poll_disk() {
+                store.history_mut().on_completed(token, self.disk.run(op)).unwrap();
+            }
+            let mut budget = ReclaimBudget { steps: 100_000, bytes: 1 << 30 };
+            assert_eq!(store.reclaim(store.published_state().compacted, &mut budget), Ok(false));
+        }
     }
 
     /// Runs the part's step of an iteration, and returns the outcomes of the writes that no longer wait.
@@ -92,7 +108,7 @@ fn writes_beyond_the_quota_propose_one_alarm_and_compactions_still_pass() {
 }
 
 #[test]
-fn writes_of_other_members_raise_the_alarm_only_at_the_quota() {
+fn writes_of_other_members_raise_the_alarm_only_at_the_end_of_the_reserve() {
     let now = Clock::new().at(0);
     for (quota_bytes, expected) in [(1 << 20, vec![]), (1, vec![alarm(Activate, 1, AlarmKind::NoSpace)])] {
         let mut member = Member::new(Config { quota_bytes: Some(quota_bytes), ..config() }, now);
@@ -104,12 +120,12 @@ fn writes_of_other_members_raise_the_alarm_only_at_the_quota() {
     }
 }
 
-/// Returns a member with a write that waits, because it exceeds the quota by one byte.
+/// Returns a member with a write that waits, because it would pass the end of the reserve.
 fn member_with_waiting_write(now: Instant) -> Member {
     let write = put(b"value");
     let mut member = Member::new(config(), now);
     write_revisions(&mut member.shared.store, 1);
-    let quota_bytes = member.shared.store.db_size() + crate::apply::quota::cost(&write);
+    let quota_bytes = (member.shared.store.db_size() + crate::apply::quota::cost(&write)) / 6 * 5;
     member.space.quota = StorageQuota::new(Some(quota_bytes));
     member.wait_for_room(now, &write);
     member
@@ -297,4 +313,132 @@ fn reserve_is_released_for_as_long_as_a_marker_finds_the_disk_full() {
     assert!(matches!(attempt(1000, disk_full()), Some(Op::Remove { .. })));
     assert_eq!(attempt(20_000, disk_full()), None);
     assert!(matches!(attempt(21_000, Ok(Output::Done)), Some(Op::Create { .. })));
+}
+
+const QUOTA_BYTES: u64 = 2 << 20;
+const VALUE: &[u8] = &[7; 4000];
+
+fn put_of(key: &str) -> Put<'_> {
+    Put { key: key.as_bytes(), value: VALUE, ..Put::default() }
+}
+
+impl Member {
+    fn with_quota(now: Instant) -> Member {
+        Member::new(Config { quota_bytes: Some(QUOTA_BYTES), ..config() }, now)
+    }
+
+    fn admits(&mut self, now: Instant, key: &str) -> bool {
+        self.check_quota(now, &Write::Put(put_of(key))) == Ok(QuotaCheck::Fits)
+    }
+
+    /// Applies a put of `key`, whether or not it would be admitted.
+    fn apply_put(&mut self, now: Instant, key: &str) {
+        self.space.advance(now, false, &mut self.shared, &mut self.writes);
+        self.shared.store.put(&put_of(key)).unwrap();
+        self.shared.store.end_transaction();
+        self.shared.store.publish().unwrap();
+    }
+
+    /// Puts the keys that `key_of` numbers until one is not admitted, and returns that key.
+    fn fill(&mut self, now: Instant, key_of: impl Fn(usize) -> String) -> String {
+        for key in (0..1000).map(key_of) {
+            if !self.admits(now, &key) {
+                return key;
+            }
+            self.apply_put(now, &key);
+        }
+        panic!("{} bytes were admitted", self.shared.store.db_size());
+    }
+
+    /// Lets a put of `key` wait until it fails.
+    fn refuse(&mut self, now: Instant, key: &str) {
+        self.reclaim();
+        self.wait_for_room(now, &Write::Put(put_of(key)));
+        assert_eq!(self.advance_past_read_index(now), [Err(ApiError::NoSpace)]);
+    }
+
+    fn percent_of_quota(&self) -> u64 {
+        100 * (self.shared.store.db_size() + 2 * VALUE.len() as u64) / QUOTA_BYTES
+    }
+
+    fn fillers(&self) -> Vec<(Prefix<'_>, WriteKind)> {
+        self.space.fillers(&self.shared.store).iter().map(|filler| (filler.prefix, filler.kind)).collect()
+    }
+}
+
+#[test]
+fn keys_that_multiply_are_refused_at_the_quota_while_all_other_writes_pass() {
+    let now = Clock::new().at(0);
+    let mut member = Member::with_quota(now);
+    let refused = member.fill(now, |number| format!("/registry/example.io/reports/{number}"));
+    assert!((100..=102).contains(&member.percent_of_quota()), "{}", member.percent_of_quota());
+    member.refuse(now, &refused);
+    member.assert_proposes(&[]);
+    assert_eq!(member.fillers(), [(Prefix::Keys(b"/registry/example.io/reports/"), WriteKind::Creation)]);
+
+    for key in ["/registry/example.io/reports/0", "/registry/example.io/policies/a", "compact_rev_key"] {
+        assert!(member.admits(now, key), "{key}");
+    }
+    let grant = Write::LeaseGrant(LeaseGrant { id: LeaseId(1), ttl: 60 });
+    assert_eq!(member.check_quota(now, &grant), Ok(QuotaCheck::Fits));
+    let nested = Txn { failure: vec![TxnOp::Put(put_of(&refused))], ..Txn::default() };
+    let txn = Txn { success: vec![TxnOp::Put(put_of("/a/b")), TxnOp::Txn(nested)], ..Txn::default() };
+    assert!(matches!(member.check_quota(now, &Write::Txn(txn)), Ok(QuotaCheck::MustWait(_))));
+}
+
+#[test]
+fn rewrites_are_refused_until_reclaim_has_freed_their_old_versions() {
+    let now = Clock::new().at(0);
+    let mut member = Member::with_quota(now);
+    let key = member.fill(now, |_| "/registry/configmaps/a".into());
+    assert_eq!(member.fillers(), [(Prefix::Keys(b"/registry/configmaps/"), WriteKind::Overwrite)]);
+    assert!(member.admits(now, "/registry/configmaps/new"));
+
+    let revision = member.shared.store.applied_revision();
+    member.shared.store.compact(revision);
+    member.shared.store.publish().unwrap();
+    member.wait_for_room(now, &Write::Put(put_of(&key)));
+    assert_eq!(member.advance(now, false), []);
+    member.reclaim();
+    assert_eq!(member.advance(now, false), [Ok(())]);
+    assert!(member.admits(now, &key) && member.fillers().is_empty());
+}
+
+#[test]
+fn each_further_filler_leaves_half_of_the_room() {
+    let now = Clock::new().at(0);
+    let mut member = Member::with_quota(now);
+    for (filler, percent) in [("a", 100), ("b", 110), ("c", 115)] {
+        member.fill(now, |number| format!("/{filler}/{number}"));
+        assert!(member.percent_of_quota().abs_diff(percent) <= 2, "{filler}: {}", member.percent_of_quota());
+    }
+    assert_eq!(member.fillers().len(), 3);
+    assert!(member.admits(now, "/quiet/key"));
+}
+
+#[test]
+fn filler_without_a_prefix_or_with_very_many_raises_the_alarm() {
+    let now = Clock::new().at(0);
+    for (suffix, percent) in [("", 100), ("/key", 120)] {
+        let mut member = Member::with_quota(now);
+        let refused = member.fill(now, |number| format!("{number}{suffix}"));
+        assert!(member.percent_of_quota().abs_diff(percent) <= 2, "{refused}: {}", member.percent_of_quota());
+        member.refuse(now, &refused);
+        member.assert_proposes(&[alarm(Activate, 1, AlarmKind::NoSpace)]);
+    }
+}
+
+#[test]
+fn filler_through_another_member_raises_the_alarm_only_if_it_has_no_prefix() {
+    let now = Clock::new().at(0);
+    for (prefix, expected) in [("/a/", vec![]), ("a", vec![alarm(Activate, 1, AlarmKind::NoSpace)])] {
+        let mut member = Member::with_quota(now);
+        while member.percent_of_quota() < 105 {
+            member.apply_put(now, &format!("{prefix}{}", member.shared.store.applied_revision()));
+        }
+        member.reclaim();
+        member.space.on_unchecked_growth(&member.shared.store);
+        assert_eq!(member.advance_past_read_index(now), []);
+        member.assert_proposes(&expected);
+    }
 }

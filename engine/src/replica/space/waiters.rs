@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use super::demand::Demand;
 use crate::error::ApiError;
 use crate::replica::event::EventQueue;
 use crate::replica::{Caller, Event};
@@ -14,7 +15,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug)]
 struct Waiter {
     call: Caller,
-    cost_bytes: u64,
+    demand: Demand,
     since: Instant,
 }
 
@@ -22,8 +23,8 @@ struct Waiter {
 #[derive(Debug, Default)]
 pub(super) struct QuotaWaiters {
     queue: VecDeque<Waiter>,
-    /// No waiting write costs less than this, so that the queue is not searched while there is less room.
-    cost_bytes_min: u64,
+    /// No waiting write needs less room than this, so that the queue is not searched while there is less.
+    room_bytes_min: u64,
 }
 
 impl QuotaWaiters {
@@ -32,26 +33,31 @@ impl QuotaWaiters {
         self.queue.is_empty()
     }
 
-    pub(super) fn push(&mut self, now: Instant, call: Caller, cost_bytes: u64) {
-        self.cost_bytes_min = self.cost_bytes_min.min(cost_bytes);
-        self.queue.push_back(Waiter { call, cost_bytes, since: now });
+    pub(super) fn push(&mut self, now: Instant, call: Caller, demand: Demand) {
+        self.room_bytes_min = self.room_bytes_min.min(demand.room_bytes);
+        self.queue.push_back(Waiter { call, demand, since: now });
     }
 
-    /// Resumes the oldest writes that together cost at most `room_bytes`. A write that is too large does not hold up
+    /// Returns whether the refusal of the writes calls for the alarm if the database has `room_bytes`.
+    pub(super) fn needs_alarm(&self, room_bytes: u64) -> bool {
+        self.queue.iter().any(|waiter| waiter.demand.alarm_room_bytes > room_bytes)
+    }
+
+    /// Resumes the oldest writes that together fit in `room_bytes`. A write that is too large does not hold up
     /// smaller ones. Returns whether any write has been resumed.
     pub(super) fn resume(&mut self, mut room_bytes: u64, events: &mut EventQueue) -> bool {
-        if room_bytes < self.cost_bytes_min {
+        if room_bytes < self.room_bytes_min {
             return false;
         }
         let count = self.queue.len();
-        self.cost_bytes_min = u64::MAX;
-        self.queue.retain(|&Waiter { call, cost_bytes, .. }| {
-            let fits = cost_bytes <= room_bytes;
+        self.room_bytes_min = u64::MAX;
+        self.queue.retain(|&Waiter { call, demand, .. }| {
+            let fits = demand.room_bytes <= room_bytes;
             if fits {
-                room_bytes -= cost_bytes;
+                room_bytes -= demand.cost_bytes;
                 events.push_back(Event::Resume { call });
             } else {
-                self.cost_bytes_min = self.cost_bytes_min.min(cost_bytes);
+                self.room_bytes_min = self.room_bytes_min.min(demand.room_bytes);
             }
             !fits
         });
@@ -84,11 +90,15 @@ mod tests {
     use super::*;
     use crate::replica::tests::fixtures::{Clock, client, take_outcomes};
 
+    fn demand(cost_bytes: u64) -> Demand {
+        Demand { cost_bytes, room_bytes: cost_bytes, alarm_room_bytes: cost_bytes }
+    }
+
     #[test]
     fn writes_resume_in_order_as_far_as_they_fit_together() {
         let (mut waiters, mut events) = (QuotaWaiters::default(), EventQueue::new());
         for (call, cost_bytes) in [(1, 50), (2, 500), (3, 40), (4, 20)] {
-            waiters.push(Clock::new().at(0), client(call), cost_bytes);
+            waiters.push(Clock::new().at(0), client(call), demand(cost_bytes));
         }
         for (room_bytes, calls) in [(19, vec![]), (100, vec![1, 3]), (499, vec![4]), (500, vec![2])] {
             assert_eq!(waiters.resume(room_bytes, &mut events), !calls.is_empty());
@@ -101,7 +111,7 @@ mod tests {
     #[test]
     fn wait_is_bounded_even_if_reclaim_makes_progress() {
         let (clock, mut waiters, mut events) = (Clock::new(), QuotaWaiters::default(), EventQueue::new());
-        (0..2).for_each(|call| waiters.push(clock.at(call), client(call), 1));
+        (0..2).for_each(|call| waiters.push(clock.at(call), client(call), demand(1)));
         waiters.expire(clock.at(0) + WAIT_MAX, |_| false, ApiError::AwaitingReclaim, &mut events);
         assert_eq!(take_outcomes(&mut events), [(client(0), Err(ApiError::AwaitingReclaim))]);
     }

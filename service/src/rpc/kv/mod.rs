@@ -123,8 +123,8 @@ pub fn write<'a>(
     is_validated: bool,
     replica: &mut Replica,
 ) -> Result<Action<'a>, HandlerStop> {
-    if let QuotaCheck::MustWait { cost_bytes } = replica.space_mut().check_quota(context.now, &write)? {
-        return Ok(Action::Await(Condition::Room(cost_bytes)));
+    if let QuotaCheck::MustWait(demand) = replica.space_mut().check_quota(context.now, &write)?? {
+        return Ok(Action::Await(Condition::Room(demand)));
     }
     if !is_validated {
         check_write(&write, context.config.txn_ops_max)?;
