@@ -356,7 +356,7 @@ fn simulator_checks() -> Vec<Check> {
         "seeded-bugs",
     ]);
     let long_runs = Step::cargo(["test", "--workspace", "--test", "long_runs"]);
-    let runs: [(&str, &[&str]); 17] = [
+    let runs: [(&str, &[&str]); _] = [
         ("liveness", &["--liveness", "0..5000"]),
         ("operator", &["--operator", "0..20000"]),
         ("old-copies", &["--old-copies", "0..5000"]),
