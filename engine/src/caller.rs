@@ -46,6 +46,8 @@ pub enum InternalCall {
     Quota,
     /// A read index for the verification of an imported or repaired store.
     Verification,
+    /// A read index for the comparison of the store with those of the peers after a start.
+    StartupCheck,
     /// A peer's lease request that has to wait, or a leadership check, numbered by the lease forwarder.
     LeaseForwarder(u64),
 }

@@ -151,7 +151,7 @@ impl<S> ThreadContext<S> {
         if fatal.is_damage() {
             self.damage.handle(&self.log, fatal, self.is_draining.get());
         }
-        if matches!(fatal, Fatal::Diverged(_)) {
+        if fatal.is_divergence() {
             self.damage.exit_diverged(&self.log, fatal);
         }
         if matches!(fatal, Fatal::TooOld(_) | Fatal::Index(PagerError::Full)) {

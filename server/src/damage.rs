@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use engine::quarantine;
-use engine::replica::Fatal;
+use engine::replica::{self, Fatal};
 use storage::deletion::{self, Evidence};
 use storage::disk::{Disk, DiskError, FileName, Op};
 use storage::shell;
@@ -23,15 +23,25 @@ use crate::telemetry::logging::Logger;
 /// Returns what the operator should do about damage in `data_dir` that keeps the member from starting. `wal_dir` is
 /// the value of `--wal-dir`.
 pub(crate) fn advice(data_dir: &Path, wal_dir: Option<&Path>) -> String {
-    let flag = wal_dir.map_or(String::new(), |dir| format!("--wal-dir {} ", shell::path(dir)));
     format!(
         "The member cannot repair this damage. If it has peers with a quorum, move its files away, and start it with \
          --initial-cluster-state=existing and all members in --initial-cluster. Otherwise keep the files, and follow \
-         \"Restore the cluster\" in the disaster recovery guide: `kontiki utl verify {flag}{0}` shows what is left, and \
-         `kontiki utl snapshot export --accept-data-loss {flag}{0} rescued.db` saves it. `kontiki recover` restores \
+         \"Restore the cluster\" in the disaster recovery guide: `kontiki utl verify {0}` shows what is left, and \
+         `kontiki utl snapshot export --accept-data-loss {0} rescued.db` saves it. `kontiki recover` restores \
          the newest of the members and your backups",
-        shell::path(data_dir)
+        directory_arguments(data_dir, wal_dir)
     )
+}
+
+/// Returns what the operator should do about a member in `data_dir` that has diverged from its cluster.
+pub(crate) fn divergence_advice(data_dir: &Path, wal_dir: Option<&Path>) -> String {
+    replica::divergence_advice(&directory_arguments(data_dir, wal_dir))
+}
+
+/// Returns the arguments with which `kontiki utl` finds the files of a member.
+fn directory_arguments(data_dir: &Path, wal_dir: Option<&Path>) -> String {
+    let flag = wal_dir.map_or(String::new(), |dir| format!("--wal-dir {} ", shell::path(dir)));
+    format!("{flag}{}", shell::path(data_dir))
 }
 
 /// Returns a blocking handle to the data directory, for use on the calling thread.
@@ -43,24 +53,35 @@ pub(crate) struct DamageHandler {
     disk: Mutex<OpenDisk>,
     /// Restarts the process. It returns only on failure.
     restart: fn() -> io::Error,
+    /// The result of [`divergence_advice`] for this member.
+    divergence_advice: String,
 }
 
 impl DamageHandler {
-    pub(crate) fn new(disk: OpenDisk, restart: fn() -> io::Error) -> DamageHandler {
-        DamageHandler { disk: Mutex::new(disk), restart }
+    pub(crate) fn new(
+        disk: OpenDisk,
+        restart: fn() -> io::Error,
+        divergence_advice: String,
+    ) -> DamageHandler {
+        DamageHandler { disk: Mutex::new(disk), restart, divergence_advice }
     }
 
-    /// Exits because of [`Fatal::Diverged`], and keeps the member from starting again. A supervisor would otherwise
-    /// restart it until the leader has compacted its log, and sends a snapshot that replaces this member's writes.
+    /// Exits because of a [divergence](Fatal::is_divergence), and keeps the member from starting again. After a restart,
+    /// it would serve its own data until it finds out again, or until a snapshot from the leader replaces its writes.
     pub(crate) fn exit_diverged(&self, log: &Logger, diverged: &Fatal) -> ! {
         let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Err(error) = disk().run(Op::Create { file: FileName::Diverged, len: 0 }) {
+        let create =
+            |disk: &mut dyn Disk| disk.run(Op::Create { file: FileName::Diverged, len: 0 }).map(drop);
+        if let Err(error) = with_reserve(&mut *disk(), create) {
             log.error(
                 "cannot record the conflict; keep this member from restarting",
                 &[("error", &error.to_string())],
             );
         }
-        log.exit("cannot apply the log of the cluster", &[("error", &diverged.to_string())])
+        log.exit(
+            "cannot apply the log of the cluster",
+            &[("error", &format!("{diverged}. {}", self.divergence_advice))],
+        )
     }
 
     /// Starts the repair of `damage`, or exits. A member that `is_stopping` leaves the repair to its next
@@ -68,7 +89,7 @@ impl DamageHandler {
     pub(crate) fn handle(&self, log: &Logger, damage: &Fatal, is_stopping: bool) -> ! {
         let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
         let error = damage.to_string();
-        if let Err(cause) = begin_quarantine(&mut *disk(), &error) {
+        if let Err(cause) = with_reserve(&mut *disk(), |disk| quarantine::begin(disk, &error)) {
             log.exit(
                 "exiting because the data is damaged and cannot be quarantined. Check the disk, then restart \
                  the member",
@@ -85,14 +106,17 @@ impl DamageHandler {
     }
 }
 
-/// Quarantines the data, using the space of the reserve file if the disk is full.
-fn begin_quarantine(disk: &mut dyn Disk, reason: &str) -> Result<(), DiskError> {
-    match quarantine::begin(disk, reason) {
+/// Runs `write`, using the space of the reserve file if the disk is full.
+fn with_reserve(
+    disk: &mut dyn Disk,
+    write: impl Fn(&mut dyn Disk) -> Result<(), DiskError>,
+) -> Result<(), DiskError> {
+    match write(disk) {
         Err(error)
             if error.is_full()
                 && disk.run(deletion::remove(FileName::Reserve, Evidence::NoUserData)).is_ok() =>
         {
-            quarantine::begin(disk, reason)
+            write(disk)
         }
         outcome => outcome,
     }

@@ -95,7 +95,8 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     } else if let Some(problem) = &lost_identity {
         format!("DAMAGED {problem}:\n  kontiki utl snapshot export {dirs} rescued.db")
     } else if has_diverged {
-        format!("The member does not start, because {}.", open::Error::Diverged)
+        let advice = engine::replica::divergence_advice(&dirs.to_string());
+        format!("The member does not start, because {}. {advice}.", open::Error::Diverged)
     } else if is_empty {
         "If the other members have a quorum, follow \"Repair a member\" in the disaster recovery guide. Otherwise \
          restore the cluster from another source, as `kontiki recover --help` describes."

@@ -74,6 +74,9 @@ pub struct Config {
     pub learners_max: u16,
     /// How often the leader compares the members' hashes to detect corruption.
     pub corruption_checks: CheckSchedule,
+    /// Whether the member compares its data with that of its peers after it has started, and stops if it is outvoted.
+    /// The server always does. Tests turn it off for a member that only responds to requests for hashes.
+    pub compares_at_startup: bool,
     /// The configuration of Raft.
     pub raft: raft::Config,
     /// The duration of one Raft tick.
@@ -172,6 +175,7 @@ impl Config {
             strict_reconfig: true,
             learners_max: 1,
             corruption_checks: CheckSchedule::default(),
+            compares_at_startup: true,
             raft: raft::Config::new(member, seed),
             heartbeat: Duration::from_millis(100),
             request_timeout: Duration::from_secs(7),

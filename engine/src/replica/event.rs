@@ -154,6 +154,13 @@ pub enum Notice {
     PurgeCompleted(Revision),
     /// This imported member has voted or followed a leader, so it can no longer be given back to etcd.
     RollbackClosed,
+    /// This member has compared its data with that of a peer, as it does after each start.
+    DataCompared {
+        /// The member ID of the peer.
+        peer: MemberId,
+        /// Whether the data is equal.
+        is_equal: bool,
+    },
     /// Several attempts to create or remove a marker have failed. They continue
     /// without further notices.
     MarkerFailed {
@@ -187,8 +194,11 @@ pub enum Fatal {
     #[error("cannot record that rollback to etcd is closed: {0}")]
     Rollback(DiskError),
     /// This member has committed an entry at this index that the cluster lacks.
-    #[error("committed Raft entry {0} of this member conflicts with the leader's. {DIVERGED_ADVICE}")]
+    #[error("committed Raft entry {0} of this member conflicts with the leader's")]
     Diverged(u64),
+    /// A majority of the voters agrees on other data than this member, which has the given ID. The text begins like etcd's.
+    #[error("{0:x} found data inconsistency with peers: a majority of the voters agrees on another hash")]
+    Outvoted(MemberId),
 }
 
 /// The advice for the operator of a cluster in which no majority is sound. It is the end of a sentence.
@@ -199,15 +209,26 @@ pub const RESTORE_ADVICE: &str = "follow \"Restore the cluster\" in the disaster
 pub const BEFORE_COMPACTION_ADVICE: &str = "A compaction discards deleted keys and old values for good, so first save \
     them with `etcdctl snapshot save NEW_FILE`";
 
-/// The advice for the operator of a member whose log has diverged.
-pub(super) const DIVERGED_ADVICE: &str = "That happens if the other members were put back to older copies of their \
-    disks, or if two processes have run with one member ID, of which you must stop one. The data directory may hold \
-    acknowledged writes that the cluster lacks, so save them with `kontiki utl snapshot export --accept-data-loss`. \
-    To keep the data of the other members, if they have a quorum, then move the directory away, and start again with \
-    --initial-cluster-state=existing. To keep this member's data instead, follow \"Restore the cluster\" in the disaster \
-    recovery guide with the exported file as the source";
+/// Returns the advice for the operator of a member that has diverged, without its last full stop. `directories` are the
+/// quoted arguments with which `kontiki utl` finds the member's files.
+pub fn divergence_advice(directories: &str) -> String {
+    format!(
+        "That happens if members were put back to older copies of their disks, or if two processes have run with one \
+         member ID, of which you must stop one. The data directory may hold acknowledged writes that the cluster lacks, \
+         so save them with `kontiki utl snapshot export --accept-data-loss {directories} diverged.db`. To keep the data \
+         of the other members, if they have a quorum, then move the directory away, and start again with \
+         --initial-cluster-state=existing. To keep this member's data instead, follow \"Restore the cluster\" in the \
+         disaster recovery guide with the exported file as the source"
+    )
+}
 
 impl Fatal {
+    /// Returns whether this member may hold writes that its cluster lacks. The driver must then create
+    /// [`FileName::Diverged`](storage::disk::FileName::Diverged) before it exits, and print [`divergence_advice`].
+    pub fn is_divergence(&self) -> bool {
+        matches!(self, Fatal::Diverged(_) | Fatal::Outvoted(_))
+    }
+
     /// Returns whether this member's index or history is corrupt, unreadable, truncated or missing. A Raft
     /// snapshot from another member repairs such *damage*.
     pub fn is_damage(&self) -> bool {
@@ -219,7 +240,8 @@ impl Fatal {
             | Fatal::UndecodableEntry(_)
             | Fatal::TooOld(_)
             | Fatal::Rollback(_)
-            | Fatal::Diverged(_) => false,
+            | Fatal::Diverged(_)
+            | Fatal::Outvoted(_) => false,
         }
     }
 }

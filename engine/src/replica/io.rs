@@ -232,6 +232,12 @@ impl Replica {
                     *needs_iteration |= !matches!(error, ApiError::Stopped | ApiError::Repairing);
                     self.integrity.on_read(false)
                 }
+                Event::Resume { call: Internal(InternalCall::StartupCheck) } => {
+                    self.integrity.on_startup_read(true)
+                }
+                Event::Failed { call: Internal(InternalCall::StartupCheck), .. } => {
+                    self.integrity.on_startup_read(false)
+                }
                 Event::Resume { call: Internal(InternalCall::Quota) } => self.space.on_read(true),
                 Event::Failed { call: Internal(InternalCall::Quota), .. } => self.space.on_read(false),
                 Event::Applied { call, .. } | Event::Resume { call } => self.leases.on_call_resumed(call),
@@ -258,6 +264,7 @@ impl Replica {
             .or_else(|| self.repair.poll_notice())
             .or_else(|| self.retention.poll_notice())
             .or_else(|| self.shared.markers.poll_notice())
+            .or_else(|| self.integrity.poll_notice())
     }
 
     /// Returns the next snapshot transfer that has ended. Only a limited number is kept, so a driver that

@@ -125,7 +125,7 @@ pub use apply::{AppliedCommand, PartialWrite};
 pub use catch_up::CatchUpStats;
 pub use condition::{Condition, HealthReport, Majority, StuckCause};
 pub use config::{Config, WallClock};
-pub use event::{BEFORE_COMPACTION_ADVICE, Event, Fatal, Notice, RESTORE_ADVICE, Work};
+pub use event::{BEFORE_COMPACTION_ADVICE, Event, Fatal, Notice, RESTORE_ADVICE, Work, divergence_advice};
 pub use health::{Health, HealthHandle, InstallProgress};
 pub use integrity::corruption_check::CheckSchedule;
 pub use integrity::scrub::ScrubStatus;

@@ -141,6 +141,9 @@ impl ReplicaOpener<'_> {
                 AttemptError::DiskFull(error)
             } else if error == open::Error::Refounded {
                 AttemptError::Fatal(RunError::Refounded(self.dir.path().to_owned()))
+            } else if error == open::Error::Diverged {
+                let advice = damage::divergence_advice(self.data_dir, self.dir.separate_wal_dir());
+                AttemptError::Fatal(RunError::Damaged { error, advice })
             } else if error.is_data_loss() {
                 let advice = damage::advice(self.data_dir, self.dir.separate_wal_dir());
                 AttemptError::Fatal(RunError::Damaged { error, advice })

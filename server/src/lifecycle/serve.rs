@@ -2,7 +2,6 @@
 //!
 //! [`serve`] is the main task of the replica thread. It lists the phases in order.
 
-use std::cell::Cell;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -30,10 +29,10 @@ use super::startup::Prepared;
 use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer, ConnectionBudget, ListenerRole, Schemes};
 use crate::context::LoopState;
-use crate::damage::DamageHandler;
+use crate::damage::{self, DamageHandler};
 use crate::http::{HttpSettings, ProbeTimeouts, StatusSource};
 use crate::process::reexec::reexec;
-use crate::process::signals::{Signal, Signals};
+use crate::process::signals::Signals;
 use crate::process::systemd;
 use crate::tasks::rolling_switch::wait_for_verification;
 use crate::tasks::{free_space, maintenance, readiness};
@@ -74,6 +73,7 @@ pub(super) async fn serve(
         .map(|tracing| Tracer::start(tracing, config.etcd_version, config.key_prefix_depth, &metrics, log));
     let limits = storage.opened.replica.config();
     let index_bytes = storage.opened.replica.store().pages().live_bytes();
+    let divergence_advice = damage::divergence_advice(&config.data_dir, dir.separate_wal_dir());
     let settings = ThreadSettings {
         disconnector: Disconnector::start(log.clone(), limits.stuck_timeout())
             .map_err(RunError::DisconnectorThread)?,
@@ -87,7 +87,7 @@ pub(super) async fn serve(
         usage: Arc::default(),
         tracer: tracer.transpose().map_err(RunError::TracingThread)?,
         metrics,
-        damage: Arc::new(DamageHandler::new(Box::new(move || blocking_io.disk()), reexec)),
+        damage: Arc::new(DamageHandler::new(Box::new(move || blocking_io.disk()), reexec, divergence_advice)),
         has_extensive_metrics: matches!(config.metrics, MetricsDetail::Extensive),
         slow_thresholds: SlowThresholds {
             apply: config.warning_apply_duration,
@@ -188,25 +188,27 @@ pub(super) async fn serve(
         log.info("serving metrics", &[("address", &metrics.address)]);
     }
 
-    // The corruption check needs the peers, and must pass before clients are served.
-    if config.initial_corrupt_check
-        && !storage.opened.is_new
-        && !is_repairing
-        && !is_unverified
-        && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
-    {
-        if replica.context().is_store_closed.get() {
-            shutdown::abandon_installation(log, signal);
-        }
-        return Ok(ExitReason::Signal(signal));
-    }
-
+    let must_check =
+        config.initial_corrupt_check && !storage.opened.is_new && !is_repairing && !is_unverified;
     let addresses = [(traffic, client_addresses), (Traffic::Http, http_addresses)];
     let (is_reachable, election_timeout) = (is_reachable(config), config.election_timeout);
-    runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable, election_timeout));
+    let open_to_clients = async {
+        // The corruption check needs a leader, and must pass before clients are served.
+        if must_check {
+            check_for_corruption(&replica, identity.member_id).await?;
+        }
+        runtime.spawn_local(announce_when_ready(
+            Rc::clone(&replica),
+            addresses,
+            is_reachable,
+            election_timeout,
+        ));
+        future::pending::<Result<ExitReason, RunError>>().await
+    };
 
     let client_ports = async { stop_while_gone(&ports.guards[client_guards], replica.context()).await };
-    let reason = future::or(shutdown::wait_for_exit_reason(&replica, signals), client_ports).await;
+    let exit_reason = future::or(shutdown::wait_for_exit_reason(&replica, signals), client_ports);
+    let reason = future::or(open_to_clients, async { Ok(exit_reason.await) }).await?;
     shutdown::shut_down(&replica, reason, ports.guards, config, &dir).await;
     if let Some(tracer) = &settings.tracer {
         tracer.flush(runtime).await;
@@ -273,42 +275,26 @@ impl Ports {
     }
 }
 
-/// Runs the initial corruption check, which compares this member's data with that of its peers. Returns the
-/// signal that interrupted the check, if there was one.
-async fn check_for_corruption(
-    replica: &ReplicaThread,
-    member_id: MemberId,
-    signals: &Signals,
-) -> Result<Option<Signal>, RunError> {
+/// Runs the initial corruption check, which compares this member's data with that of its peers.
+async fn check_for_corruption(replica: &ReplicaThread, member_id: MemberId) -> Result<(), RunError> {
     let (context, id) = (replica.context(), format!("{member_id:x}"));
     context.log.info("starting initial corruption check", &[("local-member-id", &id)]);
-    let outcome = Rc::new(Cell::new(None));
-    let call = {
-        let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
-        dispatcher.check_for_corruption(Instant::now(), store)
-    };
-    context.wake();
-    let slot = Rc::clone(&outcome);
-    context.runtime.spawn_local(async move { slot.set(Some(call.await)) });
     loop {
-        if let Some(signal) = signals.pending() {
-            return Ok(Some(signal));
-        }
-        match outcome.take() {
-            // The member was removed or must stop. The caller finds that out for itself.
-            None if shutdown::cluster_exit_reason(replica).is_some() => return Ok(None),
-            None => context.next_tick().await,
-            Some(Ok(())) => {
-                context
-                    .log
-                    .info("initial corruption checking passed; no corruption", &[("local-member-id", &id)]);
-                return Ok(None);
-            }
+        let call = {
+            let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
+            dispatcher.check_for_corruption(Instant::now(), store)
+        };
+        context.wake();
+        match call.await {
+            Ok(()) => break,
+            Err(ApiError::Corrupt) => return Err(RunError::Inconsistent { member_id }),
             // A snapshot from the leader has replaced the data that was being checked.
-            Some(Err(ApiError::Reopening)) => return Ok(None),
-            Some(Err(_)) => return Err(RunError::Inconsistent { member_id }),
+            Err(ApiError::Reopening) => return Ok(()),
+            Err(_) => context.next_tick().await,
         }
     }
+    context.log.info("initial corruption checking passed; no corruption", &[("local-member-id", &id)]);
+    Ok(())
 }
 
 /// Returns whether members on other hosts could dial this member at one of its peer URLs.

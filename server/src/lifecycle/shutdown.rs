@@ -42,7 +42,7 @@ pub(super) enum ExitReason {
 }
 
 /// Returns the reason to exit that comes from the cluster, if there is one.
-pub(super) fn cluster_exit_reason(thread: &ReplicaThread) -> Option<ExitReason> {
+fn cluster_exit_reason(thread: &ReplicaThread) -> Option<ExitReason> {
     let replica = &thread.context().state.borrow().store;
     if thread.context().is_store_closed.get() {
         // The peers repeat the reason in their handshakes with the new replica.
@@ -132,7 +132,7 @@ pub(super) async fn shut_down(
 
 /// Terminates the process while a blocking thread is installing a Raft snapshot. An ordinary exit would wait
 /// for that thread.
-pub(super) fn abandon_installation(log: &Logger, signal: Signal) -> ! {
+fn abandon_installation(log: &Logger, signal: Signal) -> ! {
     log.info("stopping during the installation of a Raft snapshot; the next start completes it", &[]);
     log.flush();
     signal.terminate_process()

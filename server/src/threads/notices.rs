@@ -88,6 +88,13 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
         Notice::RollbackClosed => {
             log.info("joining a quorum of Kontiki members; etcd's old files are now out of date", &[]);
         }
+        Notice::DataCompared { peer, is_equal: true } => {
+            log.info("this member has the same data as a peer", &[("remote-peer-id", &hex(peer))]);
+        }
+        Notice::DataCompared { peer, is_equal: false } => log.warn(
+            "the data of this member differs from that of a peer; a member that is outvoted stops and keeps its files",
+            &[("remote-peer-id", &hex(peer))],
+        ),
         Notice::MarkerFailed { reason } => log.warn(
             "cannot update a marker file in the data directory; retrying every second. Check the disk, and its \
              free space and inodes",

@@ -314,7 +314,7 @@ impl Dispatcher {
     }
 
     /// Starts the initial corruption check, which compares this member's data with that of the other members.
-    /// It fails with [`ApiError::Corrupt`] if the data differs.
+    /// It waits for a leader, and fails with [`ApiError::Corrupt`] if the data differs and no majority decides.
     pub fn check_for_corruption(&mut self, now: Instant, replica: &mut Replica) -> MemberCall {
         // Clients have no method for this check, so the call is never sent a request. It only carries the
         // result.

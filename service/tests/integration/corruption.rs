@@ -24,6 +24,8 @@ fn member(id: MemberId, schedule: CheckSchedule) -> impl Fn(&mut Config) {
         *config = Config::new(7, id, id.0);
         config.initial_members = IDS.map(|id| Member { id: MemberId(id), ..Member::default() }).to_vec();
         config.corruption_checks = schedule;
+        // A member that differs would stop before the check that is being tested has run.
+        config.compares_at_startup = false;
         if id == MemberId(IDS[0]) {
             // A shorter election timeout makes this member the leader.
             config.raft.election_ticks /= 2;
@@ -113,10 +115,12 @@ fn compaction_during_a_corruption_check_raises_no_alarm() {
 #[test]
 fn initial_check_detects_one_differing_byte() {
     let (mut cluster, _) = with_a_flipped_byte(CheckSchedule::default());
+    // With a majority, the member would stop by itself.
+    cluster.broken_link = Some([IDS[1], IDS[2]].map(MemberId));
     let initial_check = |cluster: &mut TestCluster, node: usize| {
         let Node { dispatcher, replica, now, .. } = &mut cluster.nodes[node];
         let mut call = dispatcher.check_for_corruption(*now, replica);
-        cluster.run_for(Duration::from_secs(1));
+        cluster.run_for(Duration::from_secs(5));
         Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop()))
     };
     assert_eq!(initial_check(&mut cluster, 2), Poll::Ready(Err(engine::error::ApiError::Corrupt)));

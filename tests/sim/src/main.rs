@@ -399,10 +399,12 @@ fn run_old_copies(seeds: Range<u64>) -> bool {
             failed += 1;
         }
     });
-    let [caught_up, stopped, unnoticed] = [Fate::CaughtUp, Fate::Stopped, Fate::Unnoticed]
-        .map(|fate| fates.iter().filter(|other| **other == fate).count());
+    let [caught_up, stopped, outvoted, replaced, alarmed] =
+        [Fate::CaughtUp, Fate::Stopped, Fate::Outvoted, Fate::Replaced, Fate::Alarmed]
+            .map(|fate| fates.iter().filter(|other| **other == fate).count());
     println!(
-        "sim: {caught_up} late members caught up, {stopped} stopped, and {unnoticed} diverged unnoticed"
+        "sim: {caught_up} late members caught up, {stopped} stopped for their logs and {outvoted} for their hashes, \
+         {replaced} took the majority's store, and {alarmed} raised an alarm"
     );
     println!("sim: ran {} old-copies seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
     failed == 0

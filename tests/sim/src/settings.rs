@@ -74,6 +74,7 @@ pub struct Settings {
     /// One in this many reads from the WAL for a follower fails or is corrupt. 0 disables these faults.
     pub wal_read_fault_one_in: u64,
     corruption_checks: CheckSchedule,
+    compares_at_startup: bool,
     /// The time between two passes of the scrub, or `None` if it is disabled.
     pub scrub_interval: Option<Duration>,
 }
@@ -141,6 +142,7 @@ impl Settings {
             catch_up_wal_bytes: u64::MAX,
             wal_read_fault_one_in: 0,
             corruption_checks: CheckSchedule::default(),
+            compares_at_startup: true,
             scrub_interval: None,
         }
     }
@@ -279,6 +281,7 @@ impl Settings {
         // Mappings and hashes read in the background. Without them, someone waits for every read.
         self.history.mapped_bytes = 0;
         self.corruption_checks = CheckSchedule::default();
+        self.compares_at_startup = false;
         self.history_unwritten_max = rng.one_in(2).then_some(64 << 10);
         self.inflight_bytes_max = rng.clone().one_in(2).then_some(128 << 10);
     }
@@ -313,6 +316,7 @@ impl Settings {
             config.raft.uncommitted_bytes_max = 1 << 20;
         }
         config.corruption_checks = self.corruption_checks;
+        config.compares_at_startup = self.compares_at_startup;
         config.scrub_interval = self.scrub_interval;
         if self.disk_faults {
             // A random run may damage one member many times within a few simulated seconds.

@@ -79,6 +79,17 @@ impl HashTask {
         Ok(HashTask::begin(RowPurpose::Hash, view.compacted, revision, view.revision))
     }
 
+    /// Starts the hash of `revision` that HashKV would return after a compaction at `compacted`. Returns `None` if the
+    /// store has been compacted further, or if it could not be compacted there or has not reached `revision`.
+    pub fn relative_to<R>(view: &View<'_, R>, compacted: Revision, revision: Revision) -> Option<HashTask> {
+        // A compaction at revision 0 removes nothing.
+        let compacted =
+            Some(compacted.max(Revision(0))).filter(|at| (view.compacted..=revision).contains(at))?;
+        let compacted = if compacted == Revision(0) { view.compacted } else { compacted };
+        (revision <= view.revision)
+            .then(|| HashTask::begin(RowPurpose::Hash, compacted, revision, view.revision))
+    }
+
     /// Starts the hash of a compaction at `revision` by a scan of all rows. `before` is the previous compaction revision.
     pub fn of_compaction(before: Revision, revision: Revision) -> HashTask {
         HashTask::begin(RowPurpose::Compaction, before, revision, revision)
@@ -92,6 +103,11 @@ impl HashTask {
     /// Returns the revision that the reclaim watermark must not exceed while the task runs.
     pub fn pin(&self) -> Revision {
         self.compacted
+    }
+
+    /// Returns whether `hash` covers the same revisions as the result of this task.
+    pub fn is_task_of(&self, hash: KvHash) -> bool {
+        (self.compacted, self.rows.revision()) == (hash.compacted, hash.revision)
     }
 
     /// Returns the store's revision when the task was created.
@@ -315,7 +331,7 @@ mod tests {
     use crate::wire;
 
     /// A model of etcd's `key` bucket that follows etcd's rules for compaction and hashing.
-    #[derive(Default)]
+    #[derive(Clone, Default)]
     struct Etcd {
         rows: Vec<Stored>,
         /// The create revision and version of each existing key.
@@ -325,6 +341,7 @@ mod tests {
         hashes: BTreeMap<i64, (u32, i64)>,
     }
 
+    #[derive(Clone)]
     struct Stored {
         at: (i64, u32),
         name: Vec<u8>,
@@ -505,6 +522,14 @@ mod tests {
                 let requested = requested.min(etcd.revision);
                 let task = HashTask::new(&world.store.view(), requested).unwrap();
                 assert_eq!(hash(&mut world, task), expected, "seed {seed}");
+                if etcd.revision % 8 == 0 {
+                    // Another member has already applied a later compaction.
+                    let mut ahead = etcd.clone();
+                    ahead.compact((etcd.compacted.max(0) + 2).min(revision));
+                    let (compacted, view) = (Revision(ahead.compacted), world.store.view());
+                    let task = HashTask::relative_to(&view, compacted, Revision(revision)).unwrap();
+                    assert_eq!(hash(&mut world, task).hash, ahead.hash(revision), "seed {seed}");
+                }
             }
         }
     }
@@ -520,6 +545,11 @@ mod tests {
         assert_eq!(requested(&world, 2), Err(ApiError::Compacted));
         assert_eq!(requested(&world, 6), Err(ApiError::FutureRevision));
         assert_eq!([0, 3, 5].map(|revision| requested(&world, revision)), [Ok(()); 3]);
+        let relative = |(compacted, revision)| {
+            HashTask::relative_to(&world.store.view(), Revision(compacted), Revision(revision)).is_some()
+        };
+        assert_eq!([(3, 3), (3, 5), (5, 5)].map(relative), [true; 3]);
+        assert_eq!([(-1, 5), (2, 5), (5, 4), (3, 6), (i64::MIN, i64::MIN)].map(relative), [false; 5]);
         let task = HashTask::new(&world.store.view(), -7).unwrap();
         let nothing = KvHash { hash: 1_084_519_789, compacted: Revision(3), revision: Revision(-7) };
         assert_eq!(hash(&mut world, task), nothing);

@@ -5,7 +5,6 @@
 //! |---|---|---|
 //! | the leader | every `--corrupt-check-time` | its current revision |
 //! | the leader | every `--compact-hash-check-time` | the newest compaction that all members can compare |
-//! | any member | before it serves, if the driver requests it | its current revision |
 //!
 //! Two hashes are comparable only if they were computed relative to the same compaction. If comparable hashes
 //! differ, the leader raises the CORRUPT alarm for every member that disagrees with the majority. If there is
@@ -14,6 +13,8 @@
 //! with its hash.)
 //!
 //! A request is repeated until it has a response. A member that does not have the hash yet sends nothing.
+//!
+//! The hashes that `verification` and `startup_check` need, here and on the peers, are computed by this module too.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,11 +29,15 @@ use crate::mvcc::range::Progress;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::message::{HashBody, HashOf, Outbox};
 use crate::replica::peers::liveness::PeerLiveness;
-use crate::replica::{Caller, Config, Fatal, WritableStore};
+use crate::replica::{Config, Fatal, WritableStore};
 use crate::types::{MemberId, Revision};
 
 /// The member ID that stands for the whole cluster in an alarm.
-const ALL_MEMBERS: MemberId = MemberId(0);
+pub(super) const ALL_MEMBERS: MemberId = MemberId(0);
+
+/// The low 16 bits of the ID of a request that no client waits for. They are only a hint, without which a request for
+/// [`HashOf::AfterIndex`] is served as urgently as that of an unverified member.
+const BACKGROUND_TAG: u16 = 0xb6d1;
 
 /// The tasks under which hashes are computed. Only the corruption check is paused in favour of writes.
 const HASH_TASKS: [Task; 2] = [Task::Verification, Task::CorruptionCheck];
@@ -79,15 +84,12 @@ struct RequestedHash {
     task: HashTask,
 }
 
-/// The result of a check that the replica has to act on.
-#[derive(Debug, PartialEq, Eq)]
-pub(in crate::replica) enum CheckOutcome {
-    /// The check at startup found no difference.
-    InitialCheckPassed(Caller),
-    /// The check at startup found a difference, so this member must not serve.
-    InitialCheckFailed(Caller),
-    /// A periodic check found a difference. The CORRUPT alarm must be raised for these member IDs.
-    Corrupt(Vec<MemberId>),
+impl RequestedHash {
+    /// Returns whether `hash`, which was computed for another request, also serves this one. A restart of all members
+    /// then costs each of them one hash. The periodic checks look for new damage, so they never share.
+    fn may_share(&self, hash: KvHash) -> bool {
+        is_background(self.request_id) && self.task.is_task_of(hash)
+    }
 }
 
 #[derive(Debug)]
@@ -97,8 +99,6 @@ enum CheckKind {
     /// The leader's periodic check of a compaction. It holds the older compactions to fall back on, in
     /// ascending order.
     Compaction(Vec<Revision>),
-    /// The check at startup, and the call that waits for it.
-    Initial(Caller),
 }
 
 #[derive(Debug)]
@@ -117,7 +117,7 @@ impl Check {
     fn subject(&self) -> HashOf {
         match self.kind {
             CheckKind::Compaction(_) => HashOf::Compaction(self.revision),
-            CheckKind::Revision | CheckKind::Initial(_) => HashOf::Revision(self.revision),
+            CheckKind::Revision => HashOf::Revision(self.revision),
         }
     }
 }
@@ -181,9 +181,9 @@ impl CorruptionChecker {
         self.tasks.values().map(|hash| hash.task.pin()).min()
     }
 
-    /// Begins the check at startup, replacing any check in progress.
-    pub(crate) fn begin_initial_check(&mut self, caller: Caller, revision: Revision) {
-        self.begin(CheckKind::Initial(caller), revision);
+    /// Returns whether `hash` is the last one that this process has computed for `member`, for the request `request_id`.
+    pub(crate) fn has_answered(&self, member: MemberId, request_id: u64, hash: KvHash) -> bool {
+        self.computed.get(&member) == Some(&(request_id, hash))
     }
 
     /// Runs one slice of a requested hash, and sends the response if that completes it.
@@ -198,14 +198,17 @@ impl CorruptionChecker {
         let Some((&member, hash)) = self.tasks.iter_mut().find(|(_, hash)| can_run(hash)) else {
             return Ok(());
         };
-        let &mut RequestedHash { request_id, share, ref mut task } = hash;
+        let &mut RequestedHash { share, ref mut task, .. } = hash;
         match scheduler.run(share, |budget| task.advance(&store.view(), budget)) {
             Ok(Progress::More) => {}
             Ok(Progress::Done(hash)) => {
-                self.tasks.remove(&member);
-                self.computed.insert(member, (request_id, hash));
-                if member != self.local_id {
-                    outbox.send_hash(member, request_id, HashBody::Response(hash));
+                let is_done =
+                    |id: &MemberId, other: &mut RequestedHash| *id == member || other.may_share(hash);
+                for (member, RequestedHash { request_id, .. }) in self.tasks.extract_if(.., is_done) {
+                    self.computed.insert(member, (request_id, hash));
+                    if member != self.local_id {
+                        outbox.send_hash(member, request_id, HashBody::Response(hash));
+                    }
                 }
             }
             Err(miss) => {
@@ -229,7 +232,7 @@ impl CorruptionChecker {
         if matches!(subject, HashOf::Revision(revision) if revision.0 < 1) {
             return;
         }
-        let is_verification = matches!(subject, HashOf::AfterIndex(_));
+        let is_verification = matches!(subject, HashOf::AfterIndex(_)) && !is_background(request_id);
         let share = if is_verification { Task::Verification } else { Task::CorruptionCheck };
         match self.request_hash(from, request_id, subject, share, store, hasher) {
             HashState::Ready(hash) => outbox.send_hash(from, request_id, HashBody::Response(hash)),
@@ -245,7 +248,8 @@ impl CorruptionChecker {
         }
     }
 
-    /// Begins a periodic check if one is due, and continues the check in progress.
+    /// Begins a periodic check if one is due, and continues the check in progress. Returns the member IDs for which the
+    /// CORRUPT alarm must be raised, if it has found a difference.
     pub(crate) fn poll(
         &mut self,
         now: Instant,
@@ -254,12 +258,12 @@ impl CorruptionChecker {
         hasher: &CompactionHasher,
         liveness: &PeerLiveness,
         outbox: &mut Outbox,
-    ) -> Option<CheckOutcome> {
+    ) -> Option<Vec<MemberId>> {
         if self.in_progress.is_none() {
             self.begin_if_due(now, is_leader, store, hasher);
         }
         let mut check = self.in_progress.take()?;
-        if !is_leader && !matches!(check.kind, CheckKind::Initial(_)) {
+        if !is_leader {
             return None;
         }
         match self.collect_hashes(now, &mut check, store, hasher, liveness, outbox) {
@@ -302,6 +306,12 @@ impl CorruptionChecker {
         self.last_request_id
     }
 
+    /// Returns an unused ID for a request that no client waits for.
+    pub(super) fn next_background_id(&mut self) -> u64 {
+        let id = self.next_request_id();
+        (id ^ (id >> 48)) << 16 | u64::from(BACKGROUND_TAG)
+    }
+
     fn begin(&mut self, kind: CheckKind, revision: Revision) {
         let request_id = self.next_request_id();
         self.in_progress = Some(Check {
@@ -324,25 +334,57 @@ impl CorruptionChecker {
         store: &WritableStore,
         hasher: &CompactionHasher,
     ) -> HashState {
-        if let Some((_, hash)) = self.computed.get(&member).filter(|(id, _)| *id == request_id) {
-            return HashState::Ready(*hash);
+        if let Some(state) = self.state_of(member, request_id) {
+            return state;
         }
         let revision = match subject {
             HashOf::Compaction(revision) => return compaction_hash(revision, store, hasher),
             HashOf::Revision(revision) => revision,
             HashOf::AfterIndex(_) => store.view().revision,
         };
-        if self.tasks.get(&member).is_some_and(|hash| hash.request_id == request_id) {
-            return HashState::Pending;
-        }
         match HashTask::new(&store.view(), revision.0) {
-            Ok(task) => {
-                self.tasks.insert(member, RequestedHash { request_id, share, task });
-                HashState::Pending
-            }
+            Ok(task) => self.begin_hash(member, RequestedHash { request_id, share, task }),
             Err(ApiError::FutureRevision) => HashState::Pending,
             Err(_) => HashState::Compacted,
         }
+    }
+
+    /// Returns the local hash that is equal to a peer's hash `theirs` if the stores are equal, and starts computing it if
+    /// necessary. This member must have reached the peer's revision.
+    pub(super) fn request_counterpart(
+        &mut self,
+        request_id: u64,
+        theirs: KvHash,
+        store: &WritableStore,
+    ) -> HashState {
+        if let Some(state) = self.state_of(self.local_id, request_id) {
+            return state;
+        }
+        let Some(task) = HashTask::relative_to(&store.view(), theirs.compacted, theirs.revision) else {
+            return HashState::Compacted;
+        };
+        self.begin_hash(self.local_id, RequestedHash { request_id, share: Task::CorruptionCheck, task })
+    }
+
+    /// Returns the state of the hash for a request of `member`, if it has been begun.
+    fn state_of(&self, member: MemberId, request_id: u64) -> Option<HashState> {
+        if let Some((_, hash)) = self.computed.get(&member).filter(|(id, _)| *id == request_id) {
+            return Some(HashState::Ready(*hash));
+        }
+        self.tasks.get(&member).filter(|hash| hash.request_id == request_id).map(|_| HashState::Pending)
+    }
+
+    /// Replaces the hash that is being computed for `member`.
+    fn begin_hash(&mut self, member: MemberId, requested: RequestedHash) -> HashState {
+        let Some(hash) =
+            self.computed.values().map(|(_, hash)| *hash).find(|hash| requested.may_share(*hash))
+        else {
+            self.tasks.insert(member, requested);
+            return HashState::Pending;
+        };
+        self.tasks.remove(&member);
+        self.computed.insert(member, (requested.request_id, hash));
+        HashState::Ready(hash)
     }
 
     /// Obtains the local hash and then the peers' hashes. Returns the comparison once every peer has
@@ -386,13 +428,9 @@ impl CorruptionChecker {
         None
     }
 
-    fn conclude(&mut self, check: Check, comparison: Comparison) -> Option<CheckOutcome> {
+    fn conclude(&mut self, check: Check, comparison: Comparison) -> Option<Vec<MemberId>> {
         match (check.kind, comparison) {
-            (CheckKind::Initial(caller), Comparison::Mismatch(_)) => {
-                return Some(CheckOutcome::InitialCheckFailed(caller));
-            }
-            (CheckKind::Initial(caller), _) => return Some(CheckOutcome::InitialCheckPassed(caller)),
-            (_, Comparison::Mismatch(members)) => return Some(CheckOutcome::Corrupt(members)),
+            (_, Comparison::Mismatch(members)) => return Some(members),
             (CheckKind::Compaction(_), Comparison::Equal) => self.agreed_compaction = check.revision,
             // Some member had no comparable hash for this compaction, but it may have one for an older
             // compaction.
@@ -401,6 +439,10 @@ impl CorruptionChecker {
         }
         None
     }
+}
+
+fn is_background(request_id: u64) -> bool {
+    request_id as u16 == BACKGROUND_TAG
 }
 
 /// Returns the hash of the compaction at `revision`, which `hasher` computes whether it is requested or not.

@@ -4,15 +4,17 @@
 //! |---|---|
 //! | `compaction_hash` | compute the hash of each compaction |
 //! | `corruption_check` | compare hashes between members, and compute those that peers request |
+//! | `startup_check` | compare the store with those of all peers after a start, and decide who is wrong |
 //! | `verification` | verify a store that was imported from etcd or repaired |
 //! | `scrub` | read the history and the index from the disk to find damage |
 //!
-//! A difference between members raises the CORRUPT alarm. Damage to this member's own files, and a failed
-//! verification, are [`Fatal`] errors, after which the member is [repaired](crate::quarantine).
+//! A difference between members stops the one that is outvoted, or raises the CORRUPT alarm. Damage to this member's own
+//! files, and a failed verification, are [`Fatal`] errors, after which the member is [repaired](crate::quarantine).
 
 mod compaction_hash;
 pub(super) mod corruption_check;
 pub(super) mod scrub;
+mod startup_check;
 mod verification;
 
 use std::collections::BTreeMap;
@@ -28,15 +30,15 @@ use super::peers::Peers;
 use super::shared::SharedState;
 use super::snapshot::send::SnapshotSender;
 use super::writes::Writes;
-use super::{CallId, Config, Event, Fatal, InternalCall, WritableStore};
-use crate::error::ApiError;
+use super::{CallId, Config, Fatal, InternalCall, Notice, WritableStore};
 use crate::mvcc::hash::KvHash;
 use crate::mvcc::store::Store;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 use crate::types::Revision;
 use compaction_hash::CompactionHasher;
-use corruption_check::{CheckOutcome, CorruptionChecker};
+use corruption_check::CorruptionChecker;
 use scrub::{ScrubStatus, Scrubber};
+use startup_check::StartupCheck;
 use verification::{Verification, Verifier};
 
 /// The part of a replica that owns the hashes, the scrub, and the CORRUPT alarm.
@@ -45,6 +47,7 @@ pub struct Integrity {
     hasher: CompactionHasher,
     checker: CorruptionChecker,
     verification: Verification,
+    startup_check: StartupCheck,
     /// The ID and the index of each unverified peer's last request, until this member is verified itself and has
     /// applied that index. The peer would repeat its request only after a heartbeat interval.
     held_requests: BTreeMap<MemberId, (u64, LogIndex)>,
@@ -58,6 +61,7 @@ impl Integrity {
             hasher: CompactionHasher::new(config),
             checker: CorruptionChecker::new(config, nonce),
             verification: Verification::default(),
+            startup_check: StartupCheck::default(),
             held_requests: BTreeMap::new(),
             scrubber: Scrubber::new(config, now),
         }
@@ -127,12 +131,12 @@ impl Integrity {
         self.hasher.advance(now, is_urgent, shared)
     }
 
-    /// Continues the scrub, the corruption check and the verification.
+    /// Continues the scrub, the corruption checks and the verification.
     ///
     /// # Errors
     ///
     /// Returns [`Fatal::Corrupt`] if stored data is corrupt, or if an unverified store differs from a verified
-    /// member's.
+    /// member's. Returns [`Fatal::Outvoted`] if a verified store differs from that of a majority.
     pub(super) fn advance(
         &mut self,
         now: Instant,
@@ -142,26 +146,29 @@ impl Integrity {
         snapshots: &SnapshotSender,
         writes: &mut Writes,
     ) -> Result<(), Fatal> {
-        let Integrity { hasher, checker, verification, scrubber, .. } = self;
-        let SharedState { raft, scheduler, store, loader, events, outbox, .. } = shared;
+        let Integrity { hasher, checker, verification, startup_check, scrubber, .. } = self;
+        let SharedState { raft, scheduler, store, loader, outbox, .. } = shared;
         scrubber.poll(now, scheduler, store, is_checkpointing);
         checker.advance_hash(scheduler, store, loader, outbox)?;
-        // Only one local hash can be computed at a time, so a periodic check waits for the verification, and the
-        // verification for a check in progress.
+        // Only one local hash can be computed at a time, so a periodic check waits for the verification and the startup
+        // check, and those wait for a periodic check in progress.
         let may_check = raft.is_leader() && verification.is_verified();
-        match checker.poll(now, may_check, store, hasher, peers.liveness(), outbox) {
-            None => {}
-            Some(CheckOutcome::InitialCheckPassed(call)) => events.push_back(Event::Resume { call }),
-            Some(CheckOutcome::InitialCheckFailed(call)) => {
-                events.push_back(Event::Failed { call, error: ApiError::Corrupt });
-            }
-            Some(CheckOutcome::Corrupt(members)) => {
-                members.into_iter().for_each(|member| raise_alarm(now, member, shared, writes));
-            }
+        let mut alarms = Vec::new();
+        if checker.is_checking() || !startup_check.is_busy() {
+            alarms =
+                checker.poll(now, may_check, store, hasher, peers.liveness(), outbox).unwrap_or_default();
         }
         if !verification.is_verified() && !shared.raft.is_recovering() && !checker.is_checking() {
             verification
                 .advance(now, Verifier { shared, checker, hasher, liveness: peers.liveness(), snapshots })?;
+        }
+        if verification.is_verified() {
+            alarms.extend(startup_check.advance(now, shared, checker, peers.liveness())?);
+        } else {
+            startup_check.suspend();
+        }
+        for member in alarms {
+            raise_alarm(now, member, shared, writes);
         }
         self.release_requests(shared);
         Ok(())
@@ -187,7 +194,7 @@ impl Integrity {
         body: HashBody,
         shared: &mut SharedState,
     ) {
-        let Integrity { hasher, checker, verification, held_requests, .. } = self;
+        let Integrity { hasher, checker, verification, startup_check, held_requests, .. } = self;
         // A leader does not wait for an unverified follower, whose later hash would therefore be wasted.
         if let HashBody::Request(HashOf::AfterIndex(index)) = body
             && (verification.is_verified() || shared.raft.is_leader())
@@ -204,13 +211,23 @@ impl Integrity {
             HashBody::Request(subject) => {
                 checker.on_request(from, request_id, subject, &shared.store, hasher, &mut shared.outbox);
             }
+            HashBody::Response(hash) if checker.has_answered(from, !request_id, hash) => {
+                if shared.config.compares_at_startup {
+                    startup_check.on_outvoted();
+                }
+            }
             HashBody::Response(hash) => {
                 verification.on_hash(request_id, hash);
+                startup_check.on_response(from, request_id, Some(hash));
                 checker.on_response(from, request_id, Some(hash));
             }
-            HashBody::Compacted => checker.on_response(from, request_id, None),
+            HashBody::Compacted => {
+                startup_check.on_response(from, request_id, None);
+                checker.on_response(from, request_id, None);
+            }
             HashBody::Unverified => {
                 verification.on_peer_unverified(from, request_id);
+                startup_check.on_response(from, request_id, None);
                 checker.on_response(from, request_id, None);
             }
         }
@@ -219,6 +236,15 @@ impl Integrity {
     /// Handles the outcome of the verification's read index request.
     pub(super) fn on_read(&mut self, has_succeeded: bool) {
         self.verification.on_read(has_succeeded);
+    }
+
+    /// Handles the outcome of the startup check's read index request.
+    pub(super) fn on_startup_read(&mut self, has_succeeded: bool) {
+        self.startup_check.on_read(has_succeeded);
+    }
+
+    pub(super) fn poll_notice(&mut self) -> Option<Notice> {
+        self.startup_check.poll_notice()
     }
 
     /// Queues the hashes of the compactions that `store` has just published.
@@ -252,7 +278,7 @@ impl Integrity {
 
     /// Returns whether another iteration has something to do that needs neither input nor a grant.
     pub(super) fn has_work(&self) -> bool {
-        self.verification.has_work()
+        self.verification.has_work() || self.startup_check.has_work()
     }
 
     /// Returns whether a hash that may hold up reclaim is pending and does not wait for the disk.
@@ -285,24 +311,21 @@ pub struct IntegrityHandle<'a> {
 
 impl IntegrityHandle<'_> {
     /// Returns whether the hash of the compaction at `revision` is still being computed. If so, `call`
-    /// receives [`Event::Resume`] when it is ready.
+    /// receives [`Event::Resume`](super::Event::Resume) when it is ready.
     pub fn wait_for_hash(&mut self, revision: i64, call: CallId) -> bool {
         let is_pending = self.integrity.hasher.wait_for(Revision(revision), call.into());
         self.shared.needs_iteration |= is_pending;
         is_pending
     }
 
-    /// Compares this member's hash of its current revision with the hashes of its peers.
+    /// Compares this member's data with that of its peers as soon as it has caught up with a leader, and so has applied
+    /// its WAL. Otherwise that happens only after it has begun to serve.
     ///
-    /// `call` receives [`Event::Failed`] with [`ApiError::Corrupt`] if they differ. Otherwise it receives
-    /// [`Event::Resume`], even if no peer could provide a comparable hash.
+    /// The replica fails with [`Fatal::Outvoted`] if a majority of the voters agrees on other data. `call` receives
+    /// [`Event::Failed`](super::Event::Failed) if a voter differs and there is no majority. Otherwise it receives
+    /// [`Event::Resume`](super::Event::Resume), even if no peer could provide a comparable hash.
     pub fn begin_initial_check(&mut self, call: CallId) {
-        let SharedState { store, config, events, .. } = self.shared;
-        if store.members().members().all(|member| member.id == config.member) {
-            return events.push_back(Event::Resume { call: call.into() });
-        }
-        self.integrity.checker.begin_initial_check(call.into(), store.published_revision());
-        self.shared.needs_iteration = true;
+        self.integrity.startup_check.wait(call.into());
     }
 }
 

@@ -24,7 +24,6 @@ use storage::wal::{self, EntryId, Recovered};
 
 use super::cache_miss::CacheLoader;
 use super::catch_up::WalReader;
-use super::event::DIVERGED_ADVICE;
 use super::health::Health;
 use super::log::{self, RaftLog};
 use super::markers::{self, Markers};
@@ -94,8 +93,8 @@ pub enum Error {
          directory away to rejoin the old cluster, or start with --force-new-cluster to keep the new one"
     )]
     Refounded,
-    /// An earlier process has ended with [`Fatal::Diverged`](super::Fatal::Diverged).
-    #[error("a committed Raft entry of this member conflicts with the leader's. {DIVERGED_ADVICE}")]
+    /// An earlier process has ended with a [divergence](super::Fatal::is_divergence).
+    #[error("the log or the data of this member conflicts with the leader's")]
     Diverged,
     /// The data is damaged again after [`Config::repairs_max`] repairs.
     #[error(

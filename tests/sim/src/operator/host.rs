@@ -50,6 +50,8 @@ pub(crate) struct Directory {
     pub may_be_damaged: bool,
     /// Whether the log has entries that a majority has lost, so that the member may stop as diverged.
     pub may_diverge: bool,
+    /// The error with which the member has stopped as diverged.
+    pub divergence: Option<Fatal>,
     /// The file that the operator has moved out of the directory, with its contents.
     pub aside: Option<(FileName, Vec<u8>)>,
     /// Whether the member has started without a part of its WAL, after which only an export uses a segment that is put

@@ -53,6 +53,8 @@ pub struct Site {
     pub(super) lost_one_in: u64,
     /// Whether a pre-vote request waits until its connection opens, as it does for a while in the server.
     pub(super) queues_pre_votes: bool,
+    /// Whether the stores differ while no majority runs, so that the CORRUPT alarm may be raised.
+    pub(super) may_have_corrupt_alarm: bool,
     pub(super) foundings: KnownFoundings,
     /// The cluster ID that a restore or an import gives. In some runs, it differs from that of the flags, as it does
     /// with another token.
@@ -103,6 +105,7 @@ impl Site {
             members: (0..count).collect(),
             lost_one_in: 0,
             queues_pre_votes: false,
+            may_have_corrupt_alarm: false,
             foundings: KnownFoundings::default(),
             restored_cluster: config.cluster + u64::from(matches!(seed % 8, 3 | 4)),
             now: origin,
@@ -115,6 +118,14 @@ impl Site {
             plans: PlanCoverage::default(),
             markers: MarkerCoverage::default(),
         }
+    }
+
+    /// Keeps the members from comparing their stores after a start. A seed that was recorded for another rule then takes
+    /// the course for which it was recorded.
+    #[must_use]
+    pub fn without_startup_check(mut self) -> Site {
+        self.config.compares_at_startup = false;
+        self
     }
 
     /// Returns how often the run has exercised the markers.
@@ -345,8 +356,9 @@ impl Site {
             Err(error) if error.is_damage() => {
                 return Err(format!("an intact store was quarantined on host {host}: {error}"));
             }
-            Err(Fatal::Diverged(index)) if self.hosts[host].directory.may_diverge => {
-                self.log(host, format_args!("has diverged at index {index}"));
+            Err(error) if error.is_divergence() && self.hosts[host].directory.may_diverge => {
+                self.log(host, format_args!("has diverged: {error}"));
+                self.hosts[host].directory.divergence = Some(error);
                 self.stop(host);
             }
             Err(error) => return Err(format!("the process exited on host {host}: {error}")),
@@ -385,7 +397,7 @@ impl Site {
                 refusals.push((ended.peer.0, self.now));
             }
         }
-        if replica.store().has_alarm(AlarmKind::Corrupt) {
+        if replica.store().has_alarm(AlarmKind::Corrupt) && !self.may_have_corrupt_alarm {
             Err(format!("host {host} has a corruption alarm"))
         } else {
             Ok(())

@@ -7,6 +7,11 @@ use sim::operator::old_copies::{self, Fate};
 use sim::operator::{self, PlanCoverage, Site};
 use sim::trace::Trace;
 
+/// Runs a seed that has found a fault.
+fn replay(seed: u64) {
+    operator::run_in(&mut Site::new(seed).without_startup_check()).unwrap();
+}
+
 #[test]
 fn operator_runs_pass_and_are_deterministic() {
     for seed in 0..20 {
@@ -78,65 +83,67 @@ fn empty_majority_stops_serving_only_for_a_member_that_comes_on_its_first_day_an
 
 #[test]
 fn rebuilt_store_is_checked_after_its_replay() {
-    operator::run(10_198).unwrap();
+    replay(10_198);
 }
 
 #[test]
 fn export_may_end_with_an_uncommitted_entry_that_a_later_leader_replaced() {
-    operator::run(14_766).unwrap();
+    replay(14_766);
 }
 
 #[test]
 fn cluster_heals_if_only_the_member_that_is_still_damaged_gets_its_index_back() {
-    operator::run(13_962).unwrap();
+    replay(13_962);
 }
 
 #[test]
 fn intact_member_is_restored_if_a_salvaged_one_has_the_same_log() {
-    operator::run(20_834_000_872).unwrap();
+    replay(20_834_000_872);
 }
 
 #[test]
 fn plan_may_doubt_a_sole_voter_whose_data_still_lists_the_removed_members() {
-    operator::run(80_003_055).unwrap();
+    replay(80_003_055);
 }
 
 #[test]
 fn plan_may_doubt_a_member_that_was_cut_off_if_the_operator_prefers_it_to_a_damaged_one() {
-    operator::run(427).unwrap();
+    replay(427);
 }
 
 #[test]
 fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
     let fates: Vec<Fate> =
         (0..20).flat_map(|seed| old_copies::run(seed, &mut Trace::default()).unwrap()).collect();
-    assert!(fates.contains(&Fate::CaughtUp) && fates.contains(&Fate::Stopped), "{fates:?}");
+    for fate in [Fate::CaughtUp, Fate::Stopped, Fate::Outvoted, Fate::Alarmed] {
+        assert!(fates.contains(&fate), "no {fate:?} in {fates:?}");
+    }
 }
 
 /// In this seed, one late member of five rejects the pre-vote of the other with a term that the majority never had.
 #[test]
 fn late_members_do_not_pass_on_a_diverged_term() {
-    old_copies::run(20_828_000_222, &mut Trace::default()).unwrap();
+    old_copies::run_without_hashes(20_828_000_222).unwrap();
 }
 
 /// In this seed, the majority reuses a term, and its snapshot hides the divergence until a read is confirmed.
 #[test]
 fn diverged_member_keeps_its_data_if_it_has_appended_an_entry_of_the_majority() {
-    old_copies::run(20_902_000_216, &mut Trace::default()).unwrap();
+    old_copies::run_without_hashes(20_902_000_216).unwrap();
 }
 
 /// In this seed, the late member that rejects the pre-vote has committed more entries of the same term.
 #[test]
 fn late_members_do_not_pass_on_a_term_if_their_commits_differ_only_in_the_index() {
-    old_copies::run(30_015_000_315, &mut Trace::default()).unwrap();
+    old_copies::run_without_hashes(30_015_000_315).unwrap();
 }
 
 #[test]
 fn member_with_a_damaged_wal_does_not_make_an_intact_one_look_cut_off() {
-    operator::run(30_015_000_641).unwrap();
+    replay(30_015_000_641);
 }
 
 #[test]
 fn later_log_rules_out_an_export_even_if_it_loses_to_a_damaged_member() {
-    operator::run(30_017_000_511).unwrap();
+    replay(30_017_000_511);
 }

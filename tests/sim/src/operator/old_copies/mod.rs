@@ -8,14 +8,20 @@
 //!
 //! The majority must keep its leader and its writes. A late member that has committed entries which the majority never
 //! had must acknowledge none in their place, serve no linearizable read, stop as diverged, and keep its data. Any other
-//! must catch up. The exceptions are the divergences that terms and indexes do not show.
+//! must catch up. If terms and indexes do not show the divergence, the member may serve until it has compared its store. It
+//! must then stop, unless it has the majority's store.
 //!
 //! In step 5, the followers must not depose their leader. The restart of all members must take less than an election
 //! timeout and lose no write, even if only one member has kept its disk.
+//!
+//! Every third seed runs the scenario of `coinciding` instead, in which terms and indexes hardly ever show anything.
+
+mod coinciding;
 
 use std::time::Duration;
 
-use engine::replica::{ReadStart, Replica};
+use engine::mvcc::hash::KvHash;
+use engine::replica::{Fatal, ReadStart, Replica};
 use raft::{LogIndex, MemberId, Term};
 use storage::disk::FileName;
 
@@ -38,10 +44,14 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(7);
 pub enum Fate {
     /// It had committed nothing that the majority lacked, and has caught up.
     CaughtUp,
-    /// It has stopped as diverged.
+    /// It has stopped, because terms and indexes showed that it had diverged.
     Stopped,
-    /// It has diverged, but terms and indexes did not show that.
-    Unnoticed,
+    /// It has stopped, because a majority agreed on another hash.
+    Outvoted,
+    /// Terms and indexes did not show its divergence, and it has the majority's store, usually from a snapshot.
+    Replaced,
+    /// It differed while no majority was running, and the CORRUPT alarm was raised.
+    Alarmed,
 }
 
 /// The healthy cluster at one time.
@@ -71,13 +81,29 @@ struct LateMember {
 ///
 /// Returns the failure message if a check fails or the code panics.
 pub fn run(seed: u64, trace: &mut Trace) -> Result<Vec<Fate>, String> {
-    let mut site = Site::new(seed);
-    // The check would rightly raise its alarm for an unnoticed divergence.
+    run_scenario(Site::new(seed), if seed % 3 == 2 { coinciding::run_in } else { run_in }, trace)
+}
+
+/// Runs the steps of the [module documentation](self) with members that compare only terms and indexes.
+///
+/// # Errors
+///
+/// Returns the failure message if a check fails or the code panics.
+pub fn run_without_hashes(seed: u64) -> Result<(), String> {
+    run_scenario(Site::new(seed).without_startup_check(), run_in, &mut Trace::default()).map(drop)
+}
+
+fn run_scenario(
+    mut site: Site,
+    scenario: fn(&mut Site) -> Result<Vec<Fate>, String>,
+    trace: &mut Trace,
+) -> Result<Vec<Fate>, String> {
+    // A periodic check could raise its alarm before the member that differs has stopped.
     site.config.corruption_checks = Default::default();
     site.trace = std::mem::take(trace);
     let mut fates = Vec::new();
     let outcome = Outcome::run_strict(|| {
-        fates = run_in(&mut site).map_err(RunError::Violation)?;
+        fates = scenario(&mut site).map_err(RunError::Violation)?;
         Ok(())
     });
     *trace = site.trace;
@@ -113,6 +139,9 @@ fn run_in(site: &mut Site) -> Result<Vec<Fate>, String> {
     }
     observe(site, &mut late, common.last_index)?;
     site.write_some()?;
+    if site.config.compares_at_startup {
+        run_for(site, OBSERVATION_TIME)?;
+    }
     let fates =
         late.iter().map(|member| member.fate(site, common.last_index)).collect::<Result<Vec<_>, _>>()?;
 
@@ -193,6 +222,27 @@ fn grow_older(site: &mut Site) -> Result<Age, String> {
 
 fn replica(site: &Site, host: usize) -> Result<&Replica, String> {
     site.hosts[host].replica().ok_or_else(|| format!("host {host} has stopped: {}", site.describe()))
+}
+
+fn run_for(site: &mut Site, time: Duration) -> Result<(), String> {
+    let until = site.now + time;
+    while site.now < until {
+        site.step()?;
+    }
+    Ok(())
+}
+
+/// Returns the hash of the current revision on `host`, which must be running.
+fn hash_of(site: &mut Site, host: usize) -> Result<KvHash, String> {
+    let read = site.hosts[host].read_store().map_err(|error| error.to_string())?;
+    Ok(read.expect("no power cut is scheduled").0)
+}
+
+fn fate_of_stopped(site: &Site, host: usize) -> Fate {
+    match site.hosts[host].directory.divergence {
+        Some(Fatal::Outvoted(_)) => Fate::Outvoted,
+        _ => Fate::Stopped,
+    }
 }
 
 /// Waits until all members have applied an entry of their leader's term, and returns the host of that leader.
@@ -283,9 +333,17 @@ impl LateMember {
             if kept != self.revision && !has_appended {
                 return Err(format!("host {} has kept revision {kept}, not {}", self.host, self.revision));
             }
-            Ok(Fate::Stopped)
+            Ok(fate_of_stopped(site, self.host))
         } else if self.is_hidden {
-            Ok(Fate::Unnoticed)
+            if site.config.compares_at_startup && hash_of(site, self.host)? != hash_of(site, site.members[0])?
+            {
+                return Err(format!(
+                    "host {} serves other data than the majority: {}",
+                    self.host,
+                    site.describe()
+                ));
+            }
+            Ok(Fate::Replaced)
         } else if self.commit <= common_index {
             Ok(Fate::CaughtUp)
         } else {
