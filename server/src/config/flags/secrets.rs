@@ -91,7 +91,7 @@ fn is_public(flag: &Flag, text: &str) -> bool {
     }
 }
 
-/// Returns the command line `args` without the passwords in it, for the log. It need not be valid.
+/// Returns the command line `args` without the passwords and private keys in it, for the log. It need not be valid.
 pub fn redact_args(args: impl IntoIterator<Item = String>) -> Vec<String> {
     // The flag in the previous argument, if this argument may be its value.
     let mut previous = String::new();
@@ -107,7 +107,13 @@ pub fn redact_args(args: impl IntoIterator<Item = String>) -> Vec<String> {
             }
         }
     };
-    args.into_iter().map(redact).collect()
+    let mut shown: Vec<String> = args.into_iter().map(redact).collect();
+    // A shell splits a key that is not quoted into several arguments, so nothing is shown after its beginning.
+    if let Some(first) = (0..shown.len()).find(|last| has_private_key(&shown[..=*last].join(" "))) {
+        shown.truncate(first);
+        shown.push(REDACTED.to_owned());
+    }
+    shown
 }
 
 #[cfg(test)]
@@ -124,6 +130,10 @@ mod tests {
             ("-discovery-password -x=y --name a", "-discovery-password [redacted] --name a"),
             ("--auto-tls --discovery-password x", "--auto-tls --discovery-password [redacted]"),
             ("--discovery-user root:x:y", "--discovery-user root:[redacted]"),
+            (
+                "--key-file -----BEGIN PRIVATE KEY----- QQQQ -----END PRIVATE KEY-----",
+                "--key-file -----BEGIN PRIVATE [redacted]",
+            ),
             ("--discovery-user=root", "--discovery-user=root"),
             ("--discovery-endpoints=http://u:x@a:1,b:1", "--discovery-endpoints=http://[redacted]@a:1,b:1"),
         ] {

@@ -234,7 +234,8 @@ fn volume_whose_claim_was_created_again_is_named_and_the_advice_attaches_it() ->
         json!({ "kind": "Any", "metadata": { "uid": uid }, "spec": spec }).to_string()
     };
     store.put_bytes(VOLUME, object("disk", json!({ "claimRef": { "uid": "first" } })).as_bytes())?;
-    let point = store.delete_namespace()?;
+    let point = store.mark(NAMESPACE)?;
+    [DEPLOYMENT, DATABASE, CLAIM, NAMESPACE].iter().try_for_each(|path| store.delete(path))?;
     store.put(NAMESPACE, json!({ "uid": "second" }))?;
     let add = format!("{UNDO} --to-revision {point} --only-missing");
     let (dry_run, detached) =
