@@ -133,4 +133,10 @@ pub enum ImportError {
          for a rollback. Start Kontiki, complete the switch, and then run this command again"
     )]
     RollbackOpen(PathBuf),
+    /// Kontiki's files have the problem in the second field, so etcd's may be the only copy of some keys.
+    #[error(
+        "cannot delete etcd's files in {0}, because Kontiki's own files are not intact: {1}. Nothing was deleted. Run \
+         `kontiki utl verify` with the same arguments, and follow its advice"
+    )]
+    NotIntact(PathBuf, String),
 }

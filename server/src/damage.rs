@@ -12,8 +12,10 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use datadir::member_dir;
 use engine::quarantine;
 use engine::replica::{self, Fatal};
+use migration::import::kept_files_advice;
 use storage::deletion::{self, Evidence};
 use storage::disk::{Disk, DiskError, FileName, Op};
 use storage::shell;
@@ -23,12 +25,13 @@ use crate::telemetry::logging::Logger;
 /// Returns what the operator should do about damage in `data_dir` that keeps the member from starting. `wal_dir` is
 /// the value of `--wal-dir`.
 pub(crate) fn advice(data_dir: &Path, wal_dir: Option<&Path>) -> String {
+    let kept = kept_files_advice(&member_dir(data_dir)).map_or(String::new(), |advice| format!(". {advice}"));
     format!(
         "The member cannot repair this damage. If it has peers with a quorum, move its files away, and start it with \
          --initial-cluster-state=existing and all members in --initial-cluster. Otherwise keep the files, and follow \
          \"Restore the cluster\" in the disaster recovery guide: `kontiki utl verify {0}` shows what is left, and \
          `kontiki utl snapshot export --accept-data-loss {0} rescued.db` saves it. `kontiki recover` restores \
-         the newest of the members and your backups",
+         the newest of the members and your backups{kept}",
         directory_arguments(data_dir, wal_dir)
     )
 }

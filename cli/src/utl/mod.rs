@@ -43,7 +43,8 @@ pub(crate) enum Command {
     /// Delete the files of etcd that an import has kept in the data directory of a stopped member.
     ///
     /// Kontiki does not need these files. A rollback does not need them either once the member has
-    /// voted or followed a leader, and the command refuses until then.
+    /// voted or followed a leader, and the command refuses until then. It first reads all of Kontiki's
+    /// files, and deletes nothing if they are damaged or quarantined.
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl delete-etcd-files /var/lib/etcd")]
     DeleteEtcdFiles(member::DirArgs),
 }

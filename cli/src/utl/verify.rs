@@ -104,6 +104,9 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     } else {
         next_step(report.severity(), dirs)
     });
+    if matches!(report.severity(), Some(Severity::WalLoss | Severity::StoreDamage)) {
+        lines.extend(migration::import::kept_files_advice(dir.path()));
+    }
     let is_damaged = !is_exportable
         || is_refounded
         || has_diverged

@@ -14,6 +14,7 @@
 //! which steps 1 and 2 only have to bring up to date and move.
 
 mod event;
+mod kept;
 mod preview;
 
 use std::fs::{self, File};
@@ -22,22 +23,24 @@ use std::path::Path;
 use std::time::Duration;
 
 use datadir::{
-    DataDir, DataDirError, ETCD_SNAP, ETCD_WAL, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK,
-    Identity, WAL, clear_unfinished, create_file, free_bytes_in, inspect, is_changing_servers, list,
-    lock_dir, make_dir, random, remove_file, rename, stamp, sync_dir,
+    DataDirError, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK, Identity, WAL, clear_unfinished,
+    create_file, free_bytes_in, inspect, is_changing_servers, lock_dir, make_dir, random, remove_file,
+    rename, stamp,
 };
 use engine::replica::mark_imported;
 use recovery::snapshot_file::read::Database;
 use recovery::snapshot_file::restore::{self, RestorePlan};
-use storage::deletion::{self, Evidence};
+use storage::deletion::Evidence;
 use storage::disk::file::FileDisk;
 use storage::disk::write_behind::WriteBehindDisk;
-use storage::disk::{Disk, DiskError, FileName};
+use storage::disk::{Disk, DiskError};
 use storage::wal::recover::Voters;
 use storage::wal::{self as kontiki_wal, HardState};
 
 pub use self::event::{ImportEvent, ImportPosition};
 use self::event::{OnEvent, Progress};
+pub(crate) use self::kept::is_rollback_open;
+pub use self::kept::{delete_etcd_files, kept_files_advice};
 pub use self::preview::{DatabaseSummary, ImportPreview};
 pub use crate::error::ImportError;
 use crate::etcd::database::{DatabaseFile, EtcdState};
@@ -68,7 +71,7 @@ pub fn check_snap_is_movable(data_dir: &Path) -> Result<(), DataDirError> {
 /// that an interrupted rollback has not given to etcd yet.
 ///
 /// The directory must be in
-/// the state [`DirState::Etcd`](datadir::DirState::Etcd), and can then be opened with [`DataDir::open`].
+/// the state [`DirState::Etcd`](datadir::DirState::Etcd), and can then be opened with [`DataDir::open`](datadir::DataDir::open).
 ///
 /// `wal_dir` is the value of `--wal-dir`. The call blocks, and waits up to `wait` for each lock.
 ///
@@ -312,44 +315,6 @@ pub(crate) fn stored_version(paths: &Paths) -> Option<[u64; 2]> {
 pub(crate) fn undo(paths: &Paths) -> Result<(), DataDirError> {
     paths.give_to_etcd()?;
     remove_own_files(paths, Evidence::Operator)
-}
-
-/// Returns whether the member in the directory `member` was imported from etcd and has promised nothing since, so that
-/// etcd's files are still up to date. The server may be running in it.
-pub(crate) fn is_rollback_open(member: &Path) -> bool {
-    member.join(FileName::RollbackOpen.path()).exists()
-}
-
-/// Deletes the files of etcd that the import has kept.
-///
-/// # Errors
-///
-/// Returns [`ImportError::NotImported`] if there are no such files, [`ImportError::RollbackOpen`] if
-/// Kontiki has not used the imported data yet, and another error if a file operation fails. Calling it
-/// again completes the work.
-pub fn delete_etcd_files(dir: &DataDir) -> Result<(), ImportError> {
-    let snap = dir.path().join(ETCD_SNAP);
-    if !snap.is_dir() {
-        return Err(ImportError::NotImported(dir.path().to_owned()));
-    }
-    if is_rollback_open(dir.path()) {
-        return Err(ImportError::RollbackOpen(dir.path().to_owned()));
-    }
-    let default_wal = dir.path().join(ETCD_WAL);
-    for wal in [default_wal.as_path(), dir.wal_dir()] {
-        list(wal)?
-            .iter()
-            .filter(|name| inspect::is_etcd_wal_file(name))
-            .try_for_each(|name| remove_file(wal, name, Evidence::Operator))?;
-    }
-    if default_wal.canonicalize().ok() != dir.wal_dir().canonicalize().ok() {
-        // A directory that is a mount point or holds other files stays, and does no harm.
-        let _ = fs::remove_dir(default_wal);
-    }
-    // This directory goes last, because startup accepts etcd's segments only beside it.
-    deletion::remove_directory(&snap, Evidence::Operator)
-        .map_err(|error| DataDirError::Io(snap, "remove", error))?;
-    Ok(sync_dir(dir.path())?)
 }
 
 #[cfg(test)]

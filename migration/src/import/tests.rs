@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use datadir::{DirState, GUARD, INDEX, inspect, member_dir};
+use datadir::{DataDir, DirState, ETCD_SNAP, ETCD_WAL, GUARD, INDEX, inspect, member_dir};
 use engine::auth::{AuthRequest, Principal};
 use engine::command;
 use engine::membership::{MemberChange, MemberRow};
@@ -63,7 +63,7 @@ impl Segment {
         Segment::after(0)
     }
 
-    fn record(mut self, kind: u64, data: &[u8]) -> Segment {
+    pub(crate) fn record(mut self, kind: u64, data: &[u8]) -> Segment {
         self.checksum = crc32c::crc32c_append(self.checksum, data);
         let mut record = message(&[(1, kind), (2, self.checksum.into())], &[(3, data)]);
         let (len, padding) = (record.len() as u64, record.len().wrapping_neg() % 8);
@@ -85,7 +85,7 @@ impl Segment {
         self.record(STATE, &message(&[(1, term), (2, 1), (3, commit)], &[]))
     }
 
-    fn snapshot(self, index: u64, term: u64) -> Segment {
+    pub(crate) fn snapshot(self, index: u64, term: u64) -> Segment {
         self.record(SNAPSHOT, &message(&[(1, index), (2, term)], &[(3, &message(&[(1, 1)], &[]))]))
     }
 }
@@ -359,7 +359,7 @@ impl EtcdDir {
     }
 
     /// Returns a member that has applied 3 entries, knows that 4 are committed, and has 5.
-    fn typical() -> EtcdDir {
+    pub(crate) fn typical() -> EtcdDir {
         EtcdDir::new(&database(3, 2, &[]), &Segment::new().puts(1..=5, 2).state(2, 4))
     }
 
@@ -373,7 +373,7 @@ impl EtcdDir {
         fs::write(path, contents).unwrap();
     }
 
-    fn read(&self) -> EtcdMember {
+    pub(crate) fn read(&self) -> EtcdMember {
         EtcdMember::read(&Paths::new(self.0.path(), None), LIMITS, EtcdState::Stopped).unwrap()
     }
 
@@ -402,7 +402,7 @@ impl EtcdDir {
         roll_back(&settings, &mut |_| {}, &mut |_| {})
     }
 
-    fn open(&self) -> DataDir {
+    pub(crate) fn open(&self) -> DataDir {
         DataDir::open(self.0.path(), None, Duration::ZERO).unwrap()
     }
 
@@ -427,7 +427,7 @@ impl EtcdDir {
     }
 
     #[track_caller]
-    fn assert_rejected(&self, text: &str) {
+    pub(crate) fn assert_rejected(&self, text: &str) {
         let before = self.contents();
         let error = self.import().unwrap_err().to_string();
         assert!(error.contains(text), "{error}");
@@ -817,9 +817,9 @@ fn later_rollback_writes_the_same_raft_state_and_keeps_all_files() {
 fn etcds_files_can_be_deleted_only_after_the_rollback_is_closed() {
     let dir = EtcdDir::typical();
     dir.import().unwrap();
-    assert!(matches!(delete_etcd_files(&dir.open()), Err(ImportError::RollbackOpen(_))));
+    assert!(matches!(delete_etcd_files(&dir.open(), &mut |_| {}), Err(ImportError::RollbackOpen(_))));
     remove_file(&dir.member(), "rollback-open", Evidence::NoUserData).unwrap();
-    delete_etcd_files(&dir.open()).unwrap();
+    delete_etcd_files(&dir.open(), &mut |_| {}).unwrap();
     assert!(!dir.member().join(ETCD_SNAP).exists() && !dir.member().join(ETCD_WAL).exists());
     assert_eq!(dir.imported_log().1, 5);
     remove_file(&dir.member(), "unverified", Evidence::NoUserData).unwrap();

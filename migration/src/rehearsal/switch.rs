@@ -59,6 +59,11 @@ pub(crate) fn catch_up(
     let log = log.ok_or(Unfit::Discontinued)?;
     let tail = database.continuation(&stored, &log, &paths.etcd_wal, limits, EtcdState::Stopped)?;
 
+    // A member with other voters gets a new store from them if its scrub finds damage. A sole voter has no such source
+    // once it has taken a write.
+    if stored.members.iter().filter(|member| !member.is_learner).count() <= 1 {
+        store.scrub(&mut |_| {})?;
+    }
     store.apply(&store.next_entries(&log, applied.index)?, &stored)?;
     if store.follower.applied() != applied {
         return Err(Unfit::Discontinued.into());

@@ -22,6 +22,7 @@ use crate::handover::Paths;
 use crate::import::tests::{
     DatabaseRow, EtcdDir, FIRST_SEGMENT, LIMITS, Segment, database, message, request,
 };
+use crate::import::{delete_etcd_files, kept_files_advice};
 
 /// The index of the last entry before the first put, which makes revision 2.
 const FOUNDED: u64 = 3;
@@ -235,12 +236,64 @@ fn damaged_store_is_built_again() {
     let value = "v".repeat(100_000);
     let dir = EtcdDir::new(&database_after(40, &value, &[]), &log(40, &value));
     dir.prepare().unwrap();
-    let segment = fs::read_dir(dir.prepared_path().join("history")).unwrap().next().unwrap().unwrap().path();
+    flip_bit_of_history(&dir.prepared_path());
+    let builds = dir.prepare().unwrap().1;
+    assert!(matches!(&builds[..], [reason] if reason.contains("unusable")), "{builds:?}");
+}
+
+impl EtcdDir {
+    /// Returns a prepared member with 4 MB of values, whose database is too large to be compared again at the switch.
+    fn prepared_and_large() -> EtcdDir {
+        let value = "v".repeat(100_000);
+        let dir = EtcdDir::new(&database_after(40, &value, &[]), &log(40, &value));
+        dir.prepare().unwrap();
+        fs::File::options()
+            .write(true)
+            .open(dir.member().join("snap/db"))
+            .unwrap()
+            .set_len(33 << 20)
+            .unwrap();
+        dir
+    }
+}
+
+fn flip_bit_of_history(store: &std::path::Path) {
+    let segment =
+        fs::read_dir(store.join("history")).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
     let mut contents = fs::read(&segment).unwrap();
     contents[50_000] ^= 1;
     fs::write(segment, contents).unwrap();
-    let builds = dir.prepare().unwrap().1;
-    assert!(matches!(&builds[..], [reason] if reason.contains("unusable")), "{builds:?}");
+}
+
+#[test]
+fn sole_voter_never_takes_over_a_damaged_store() {
+    let dir = EtcdDir::prepared_and_large();
+    assert_eq!(dir.catch_up().unwrap().compared_versions, 0);
+    flip_bit_of_history(&dir.prepared_path());
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::Store(_)))));
+    dir.import().unwrap();
+}
+
+#[test]
+fn etcds_files_are_kept_and_named_while_the_store_is_damaged_or_quarantined() {
+    let dir = EtcdDir::prepared_and_large();
+    dir.import().unwrap();
+    fs::remove_file(dir.member().join("rollback-open")).unwrap();
+    let delete = || delete_etcd_files(&dir.open(), &mut |_| {});
+    let assert_kept = || {
+        assert!(matches!(delete(), Err(ImportError::NotIntact(..))));
+        assert!(dir.member().join(ETCD_WAL).join(FIRST_SEGMENT).exists());
+        assert!(kept_files_advice(&dir.member()).unwrap().contains("snap.etcd/db"));
+    };
+    flip_bit_of_history(&dir.member());
+    assert_kept();
+    flip_bit_of_history(&dir.member());
+    let marker = dir.member().join(storage::disk::FileName::Quarantine.path());
+    fs::write(&marker, "").unwrap();
+    assert_kept();
+    fs::remove_file(marker).unwrap();
+    delete().unwrap();
+    assert_eq!(kept_files_advice(&dir.member()), None);
 }
 
 /// The database has only the last of 100 large versions, because of a compaction.

@@ -106,6 +106,11 @@ impl Integrity {
         self.verification.require_after_import();
     }
 
+    /// Makes the scrub of a store that was imported from etcd begin soon after `now`.
+    pub(super) fn scrub_import(&mut self, now: Instant) {
+        self.scrubber.expedite_after_import(now);
+    }
+
     /// Makes the member verify its store before it serves clients, because it is being repaired.
     pub(super) fn verify_repair(&mut self) {
         self.verification.require();

@@ -21,6 +21,10 @@ use crate::types::Seq;
 /// more often than the interval would otherwise never be scrubbed.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(300);
 
+/// The delay of the first pass after an import from etcd, whose store may have been prepared long before. It keeps the
+/// pass out of the pause of the switch.
+const IMPORT_PASS_DELAY: Duration = Duration::from_secs(5);
+
 /// The scrub reads at reclaim's base rate divided by this, which is 8 MiB per second by default.
 const RATE_DIVISOR: u64 = 8;
 
@@ -87,6 +91,11 @@ impl Scrubber {
             verified_bytes: 0,
             verified_before_pass: 0,
         }
+    }
+
+    /// Brings the first pass forward for a store that was imported from etcd and opened at `now`.
+    pub(crate) fn expedite_after_import(&mut self, now: Instant) {
+        self.due_at = self.due_at.map(|due_at| due_at.min(now + IMPORT_PASS_DELAY));
     }
 
     pub(crate) fn passes(&self) -> u64 {

@@ -167,3 +167,20 @@ fn compaction_holds_back_reclaim_until_it_is_hashed() {
     assert_eq!(member.integrity.oldest_revision(&member.shared.store), Revision(3));
     assert!(member.integrity.compaction_hash(3).is_some());
 }
+
+#[test]
+fn imported_store_is_scrubbed_within_seconds_unless_the_scrub_is_disabled() {
+    let clock = Clock::new();
+    let day = Some(Duration::from_secs(24 * 3600));
+    for (is_imported, scrub_interval, has_begun) in
+        [(true, day, true), (false, day, false), (true, None, false)]
+    {
+        let mut member = Member::new(Config { scrub_interval, ..config() }, clock.at(0));
+        if is_imported {
+            member.integrity.scrub_import(clock.at(0));
+        }
+        member.advance(clock.at(5000)).unwrap();
+        let is_running = member.integrity.scrub_status(&member.shared.store).progress_permille.is_some();
+        assert_eq!(is_running || member.integrity.scrub_passes() > 0, has_begun, "{scrub_interval:?}");
+    }
+}

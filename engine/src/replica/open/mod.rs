@@ -406,6 +406,7 @@ fn start(
     };
     if replica.shared.markers.has(FileName::UnverifiedImport) {
         replica.integrity.verify_import();
+        replica.integrity.scrub_import(now);
     }
     if is_repaired {
         replica.integrity.verify_repair();
