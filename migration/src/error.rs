@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use datadir::DataDirError;
 use recovery::snapshot_file::restore;
 use storage::disk::DiskError;
+use storage::wal::Identity;
 
 use super::quota::QuotaUsage;
 
@@ -62,6 +63,22 @@ pub enum ImportError {
          this database, which after a restore is the older one"
     )]
     TwoWals(PathBuf, PathBuf),
+    /// Neither the database nor the entries that continue it know the member whose WAL this is.
+    #[error(
+        "cannot import etcd's data: the WAL in {wal} is that of member {:x} of cluster {:x}, which {database} does not \
+         know. Give Kontiki the --data-dir and the --wal-dir that etcd had. If they are right, start etcd on them, and \
+         wait until it is healthy. etcd's files are unchanged",
+        identity.member.0,
+        identity.cluster
+    )]
+    ForeignWal {
+        /// The directory of the WAL.
+        wal: PathBuf,
+        /// The IDs in the WAL.
+        identity: Identity,
+        /// The path of the database.
+        database: PathBuf,
+    },
     /// The v2 store holds keys, users or roles.
     #[error(
         "cannot import etcd's data: {0} holds data of the v2 API, which Kontiki does not have; migrate and \

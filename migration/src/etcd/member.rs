@@ -9,8 +9,9 @@ use storage::wal::{Entry, EntryId, HardState, Identity};
 
 use super::database::{Continuation, DatabaseFile, EtcdState};
 use super::entry::ApplyLimits;
-use super::membership::{check_membership, correct_learner_flags, newest_snapshot};
+use super::membership::{check_membership, correct_learner_flags, is_known, newest_snapshot};
 use super::segments::{OnIo, open_segments, read_log};
+use super::snap_file::complete_records;
 use super::v2_store::check_v2_store;
 use super::wal::{EtcdLog, OLDER_BYTES_MAX, ResumePoint};
 use crate::error::ImportError;
@@ -76,7 +77,7 @@ impl EtcdMember {
         let segments = open_segments(wal, state)?;
         let mut database = DatabaseFile::open(snap.join(ETCD_DATABASE), state)?;
         let mut stored = database.read_state()?;
-        let log = read_log(segments, EtcdLog::default(), None, stored.applied.index, on_io)?;
+        let mut log = read_log(segments, EtcdLog::default(), None, stored.applied.index, on_io)?;
         let damaged = |problem: String| ImportError::Damaged(wal.to_owned(), problem);
         let identity = log.identity.ok_or_else(|| damaged("it does not name its member".into()))?;
 
@@ -86,6 +87,16 @@ impl EtcdMember {
         if recorded > stored.applied.index && received.exists() {
             database = DatabaseFile::open(received, state)?;
             stored = database.read_state()?;
+        }
+        if !is_known(identity.member, &stored, &log) {
+            return Err(ImportError::ForeignWal { wal: wal.clone(), identity, database: database.path });
+        }
+        complete_records(&mut log, snap)?;
+        // A restore makes a log of term 1 that ends in a snapshot. etcdctl 3.4 sets the database's index to match, but
+        // leaves the term of the old cluster there.
+        let restored = EntryId { index: stored.applied.index, term: 1 };
+        if log.snapshots.iter().any(|record| record.id == restored) {
+            stored.applied = restored;
         }
         let applied = stored.applied;
         let mut warnings = Vec::new();

@@ -19,6 +19,17 @@ pub(super) fn newest_snapshot(log: &EtcdLog, index: u64) -> SnapshotRecord {
     records.max_by_key(|record| record.id.index).cloned().unwrap_or_default()
 }
 
+/// Returns whether the database has a trace of `member`, or one of the entries that it lacks adds that member.
+///
+/// etcd's database does not name its cluster, so nothing else ties it to a WAL. The applied entries do not count, because
+/// the WAL of another cluster has added its own members in them.
+pub(super) fn is_known(member: MemberId, stored: &StoredState, log: &EtcdLog) -> bool {
+    stored.has_listed(member) || log.entries_between(stored.applied.index, u64::MAX).iter().any(|entry| {
+        entry.kind == MEMBERSHIP_CHANGE
+            && matches!(membership_change(&entry.data), Ok(MemberChange::Add(added)) if added.id == member)
+    })
+}
+
 /// Returns Raft's configuration, after checking that the `members` bucket has the same IDs. The bucket's
 /// learner flags do not count, because etcd 3.5 can fail to record a promotion there.
 ///

@@ -126,6 +126,13 @@ pub(crate) struct Configuration {
     pub learners: Vec<u64>,
 }
 
+impl From<Configuration> for raft::ConfState {
+    fn from(Configuration { voters, learners }: Configuration) -> raft::ConfState {
+        let ids = |ids: Vec<u64>| ids.into_iter().map(raft::MemberId);
+        raft::ConfState::new(ids(voters), ids(learners))
+    }
+}
+
 /// The contents of a `.snap` file (`snappb.Snapshot`).
 #[derive(Message)]
 pub(crate) struct SnapFile {

@@ -6,7 +6,7 @@
 //! | `database`, `segments`, `membership`, `v2_store` | its four parts: the bbolt file, the WAL's files, Raft's configuration and the v2 store |
 //! | `ambiguity` | the entries that etcd may have applied differently |
 //! | `entry` | the conversion of one entry |
-//! | `wal`, `messages` | the format of the WAL, and etcd's protobuf messages, which a rollback writes too |
+//! | `wal`, `snap_file`, `messages` | the formats of the WAL and the `.snap` files, and etcd's protobuf messages, which a rollback writes too |
 //! | `pinned`, `confirm` | consistent reads while etcd writes |
 
 pub(crate) mod ambiguity;
@@ -18,5 +18,9 @@ mod membership;
 pub(crate) mod messages;
 mod pinned;
 pub(crate) mod segments;
+mod snap_file;
 mod v2_store;
 pub(crate) mod wal;
+
+#[cfg(test)]
+mod tests;

@@ -1,14 +1,12 @@
 //! Checks that an etcd member has no data of the v2 API, which Kontiki does not have.
 
-use std::fs;
 use std::path::Path;
 
-use datadir::{DataDirError, list};
-use net::pb;
+use datadir::list;
 use serde_json::Value;
 
 use super::entry::{ApplyLimits, Effect, v2_request};
-use super::messages::{RaftSnapshot, SnapFile};
+use super::snap_file;
 use super::wal::EtcdLog;
 use crate::error::ImportError;
 
@@ -41,8 +39,7 @@ fn check_v2_snapshot(snap: &Path, log: &EtcdLog) -> Result<u64, ImportError> {
     files.sort();
     for (index, name) in files.into_iter().rev() {
         let path = snap.join(name);
-        let file = fs::read(&path).map_err(|error| DataDirError::Io(path.clone(), "read", error))?;
-        return match decode_v2_store(&file) {
+        return match snap_file::read(&path)?.and_then(|snapshot| decode_v2_store(&snapshot.v2_store)) {
             None if !log.snapshots.iter().any(|snapshot| snapshot.id.index == index) => continue,
             None => Err(ImportError::Damaged(path, "it is malformed or has a wrong checksum".into())),
             Some(store) if has_v2_data(&store) => Err(ImportError::V2Data(path)),
@@ -52,13 +49,8 @@ fn check_v2_snapshot(snap: &Path, log: &EtcdLog) -> Result<u64, ImportError> {
     Ok(0)
 }
 
-fn decode_v2_store(file: &[u8]) -> Option<Value> {
-    let SnapFile { checksum, snapshot } = pb::decode(file).ok()?;
-    if checksum != crc32c::crc32c(&snapshot) {
-        return None;
-    }
-    let RaftSnapshot { v2_store, position: _ } = prost::Message::decode(snapshot).ok()?;
-    match &v2_store[..] {
+fn decode_v2_store(encoded: &[u8]) -> Option<Value> {
+    match encoded {
         [] => Some(Value::Null),
         json => serde_json::from_slice(json).ok(),
     }

@@ -19,7 +19,7 @@ use raft::{ConfState, MemberId};
 use serde::{Deserialize, Serialize};
 use storage::wal::{EntryId, HardState, Identity};
 
-use super::messages::{Configuration, EntryView, RaftState, RecordView, WalMetadata, WalSnapshot};
+use super::messages::{EntryView, RaftState, RecordView, WalMetadata, WalSnapshot};
 
 pub(crate) const METADATA: u64 = 1;
 pub(crate) const ENTRY: u64 = 2;
@@ -354,15 +354,9 @@ impl EtcdLog {
                 self.entries.push(EtcdEntry { id, position, kind, data });
             }
             SNAPSHOT => {
-                let WalSnapshot { index, term, configuration: Configuration { voters, learners } } =
-                    pb::decode(data)?;
+                let WalSnapshot { index, term, configuration } = pb::decode(data)?;
                 let id = EntryId { index: bounded(index)?, term: bounded(term)? };
-                let ids = |ids: Vec<u64>| ids.into_iter().map(MemberId);
-                self.snapshots.push(SnapshotRecord {
-                    id,
-                    position,
-                    conf_state: ConfState::new(ids(voters), ids(learners)),
-                });
+                self.snapshots.push(SnapshotRecord { id, position, conf_state: configuration.into() });
                 // Entries that conflict with a committed position can never be committed themselves.
                 if self.term_at(id.index).is_some_and(|term| term != id.term) {
                     self.truncate_from(id.index);

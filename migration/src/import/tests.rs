@@ -322,7 +322,8 @@ fn membership_changes_and_registrations_are_converted() {
 /// A row of etcd's database, with the name of its bucket.
 pub(crate) type DatabaseRow<'a> = (&'a str, &'a str, &'a [u8]);
 
-/// Returns a database of the only member 1 at entry `index` of `term`. `rows` add to or replace its rows.
+/// Returns a database of the only member 1 at entry `index` of `term`. `rows` add to or replace its rows. An empty
+/// `confState` is left out.
 pub(crate) fn database(index: u64, term: u64, rows: &[DatabaseRow<'_>]) -> Vec<u8> {
     let (index, term) = (index.to_be_bytes(), term.to_be_bytes());
     let defaults: [DatabaseRow<'_>; 4] = [
@@ -335,6 +336,7 @@ pub(crate) fn database(index: u64, term: u64, rows: &[DatabaseRow<'_>]) -> Vec<u
     for &(bucket, key, value) in defaults.iter().chain(rows) {
         buckets.entry(bucket).or_default().insert(key, value);
     }
+    buckets.entry("meta").or_default().retain(|key, value| *key != "confState" || !value.is_empty());
     let (mut pages, mut root) = (PageOutput::new(Vec::new()), TreeWriter::new());
     for (name, rows) in buckets {
         let mut tree = TreeWriter::new();

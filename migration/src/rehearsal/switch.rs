@@ -12,7 +12,7 @@ use super::error::{CatchUpError, Unfit};
 use super::fit::{check_backlog, check_room};
 use super::store::PreparedStore;
 use crate::etcd::database::{DatabaseFile, EtcdState};
-use crate::etcd::entry::{ApplyLimits, convert};
+use crate::etcd::entry::{ApplyLimits, Effect, convert};
 use crate::etcd::member::ImportedLog;
 use crate::etcd::segments::{open_segments, read_log};
 use crate::etcd::wal::EtcdLog;
@@ -89,6 +89,11 @@ pub(crate) fn catch_up(
     let checkpoint = store.follower.checkpointed();
     let has_older = log.term_at(checkpoint.index) == Some(checkpoint.term);
     let boundary = log.entries.first().filter(|_| has_older).map_or(checkpoint, |first| first.id);
+    // Nothing has checked the entries from before the build. A peer that lacks one without an equivalent, such as a
+    // password from etcd 3.4, gets a snapshot.
+    let older = log.entries_between(boundary.index, checkpoint.index);
+    let boundary =
+        older.iter().rfind(|entry| Effect::of(entry, limits).is_err()).map_or(boundary, |entry| entry.id);
     let entries = log.entries_between(boundary.index, applied.index).iter();
     let mut entries: Vec<Entry> =
         entries.map(|entry| convert(entry, &paths.etcd_wal, limits)).collect::<Result<_, _>>()?;

@@ -126,6 +126,21 @@ fn switch_keeps_older_entries_for_lagging_peers_and_all_later_ones() {
     assert!(!dir.prepared_path().exists());
 }
 
+#[test]
+fn entry_that_etcd_had_applied_before_the_build_need_not_be_convertible() {
+    let plain_password = request(1100, &message(&[], &[(1, b"ann"), (2, b"secret")]));
+    for (index, data) in [(6, &plain_password), (7, &plain_password), (6, &request(5000, &[]))] {
+        let entry = |log: Segment, at| log.entry(at, 2, 0, if at == index { data } else { &[] });
+        let database = database_after(5, "v", &[("meta", "consistent_index", &7_u64.to_be_bytes())]);
+        let dir = EtcdDir::new(&database, &(6..=8).fold(log(5, "v"), entry).state(2, 7));
+        dir.prepare().unwrap();
+        let log = dir.catch_up().unwrap().log;
+        let indexes: Vec<u64> = log.entries.iter().map(|entry| entry.index).collect();
+        assert_eq!((log.boundary.index, indexes), (index, Vec::from_iter(index + 1..=8)));
+        dir.import().unwrap();
+    }
+}
+
 /// Each database is what an etcd would have if it had applied entries 6 and 7 differently.
 #[test]
 fn every_kind_of_difference_is_reported_and_disqualifies_the_store() {
