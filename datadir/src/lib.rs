@@ -26,6 +26,7 @@ mod error;
 pub mod guard;
 mod identity;
 pub mod inspect;
+pub mod links;
 pub mod lock;
 mod random;
 mod restoring;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use datadir::member_dir;
+use datadir::{links, member_dir};
 use migration::rehearsal::{
     PrepareError, Rehearsal, RehearsalEnd, RehearsalEvent, RehearsalReport, remove_preparation,
 };
@@ -22,7 +22,7 @@ use server::telemetry::resident_bytes;
 
 use crate::exit;
 use crate::output::{Progress, counted, note, print_line, print_report, size};
-use crate::owner::become_owner_of;
+use crate::owner::{ReadAccess, become_owner_of};
 use crate::server_flags::{self, FlagsError};
 
 pub(super) const EXAMPLES: &str = "\
@@ -94,16 +94,15 @@ pub(super) fn run(args: PrepareArgs) -> Result<ExitCode, PrepareToolError> {
     };
     // The owner of the data may not be allowed to read the TLS files.
     let probe = EtcdProbe::new(&config);
-    let member = member_dir(&config.data_dir);
-    become_owner_of(&member).map_err(|error| PrepareToolError::Owner(member, error))?;
+    let (data_dir, wal_dir) = act_as_owner(&config.data_dir, config.wal_dir.as_deref())?;
     if remove {
-        return Ok(exit::success_if(print_report(remove_files(&config.data_dir)?)));
+        return Ok(exit::success_if(print_report(remove_files(&data_dir)?)));
     }
     let signals = Signals::install().map_err(PrepareToolError::Signals)?;
     signals.enable_graceful_shutdown();
     let rehearsal = Rehearsal {
-        data_dir: &config.data_dir,
-        wal_dir: config.wal_dir.as_deref(),
+        data_dir: &data_dir,
+        wal_dir: wal_dir.as_deref(),
         limits: apply_limits(&config),
         follows: follow,
         is_signalled: &|| signals.pending().is_some(),
@@ -123,6 +122,30 @@ pub(super) fn run(args: PrepareArgs) -> Result<ExitCode, PrepareToolError> {
         }
     };
     Ok(exit::success_if(print_report(text)))
+}
+
+/// Makes root continue as the owner of the member, and returns the paths under which to use the two directories.
+fn act_as_owner(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<(PathBuf, Option<PathBuf>), PrepareToolError> {
+    // The links in the flags are the operator's own, and so are followed once.
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let resolved = (resolve(data_dir), wal_dir.map(resolve));
+    let member = member_dir(&resolved.0);
+    match become_owner_of(&member).map_err(|error| PrepareToolError::Owner(member.clone(), error))? {
+        ReadAccess::Everything => {
+            links::refuse();
+            return Ok(resolved);
+        }
+        ReadAccess::Owner => note(format_args!(
+            "This command can read only what the owner of {} can, because that directory has a symbolic link, or root \
+             lacks CAP_DAC_READ_SEARCH.",
+            member.display()
+        )),
+        ReadAccess::Unchanged => {}
+    }
+    Ok((data_dir.to_owned(), wal_dir.map(Path::to_owned)))
 }
 
 fn remove_files(data_dir: &Path) -> Result<String, PrepareError> {

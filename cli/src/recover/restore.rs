@@ -82,7 +82,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RecoverError> {
         // The owner of the directory may not be allowed to read all old files.
         earlier_data = earlier::members(&config, plan_dir.parent().unwrap_or(&plan_dir));
         let member = member_dir(&config.data_dir);
-        become_owner_of(&member).map_err(RecoverError::io("act as the owner of", &member))
+        become_owner_of(&member).map(drop).map_err(RecoverError::io("act as the owner of", &member))
     });
     let mut report = result.map_err(|error| match error {
         error if has_begun => RecoverError::Unfinished(Box::new(error)),

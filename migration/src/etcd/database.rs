@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use datadir::DataDirError;
+use datadir::{DataDirError, links};
 use engine::types::Member;
 use raft::{ConfState, MemberId};
 use recovery::snapshot_file::read::{self, Database};
@@ -45,7 +45,7 @@ pub(crate) struct DatabaseFile {
 impl DatabaseFile {
     pub(crate) fn open(path: PathBuf, state: EtcdState) -> Result<DatabaseFile, ImportError> {
         let failed = |error| DataDirError::Io(path.clone(), "open", error);
-        let file = File::open(&path).map_err(failed)?;
+        let file = links::open(&path).map_err(failed)?;
         let (pinned, len) = match state {
             EtcdState::Stopped => (PinnedPages::default(), file.metadata().map_err(failed)?.len()),
             EtcdState::Running => PinnedPages::capture(&file)

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use datadir::{DataDirError, etcd_segments};
+use datadir::{DataDirError, etcd_segments, links};
 use rustix::fs::{FlockOperation, SeekFrom, fcntl_lock, seek};
 use rustix::io::Errno;
 
@@ -27,7 +27,7 @@ pub(crate) type OnIo<'a> = &'a dyn Fn(usize) -> io::Result<()>;
 pub(crate) fn open_segments(wal: &Path, state: EtcdState) -> Result<Vec<(PathBuf, File)>, ImportError> {
     let mut segments = Vec::new();
     for path in etcd_segments(wal)? {
-        let file = File::open(&path).map_err(|error| DataDirError::Io(path.clone(), "open", error))?;
+        let file = links::open(&path).map_err(|error| DataDirError::Io(path.clone(), "open", error))?;
         let locked = match state {
             EtcdState::Stopped => fcntl_lock(&file, FlockOperation::NonBlockingLockShared),
             EtcdState::Running => Ok(()),

@@ -2,16 +2,15 @@
 
 use std::path::Path;
 
-use datadir::DataDirError;
+use datadir::{DataDirError, links};
 use net::pb;
-use std::fs;
 
 use super::messages::{RaftSnapshot, SnapFile};
 use super::wal::EtcdLog;
 
 /// Returns the contents of the file at `path`, or `None` if it is malformed or has a wrong checksum.
 pub(super) fn read(path: &Path) -> Result<Option<RaftSnapshot>, DataDirError> {
-    let file = fs::read(path).map_err(|error| DataDirError::Io(path.to_owned(), "read", error))?;
+    let file = links::read(path).map_err(|error| DataDirError::Io(path.to_owned(), "read", error))?;
     let intact =
         pb::decode(&file).ok().filter(|file: &SnapFile| file.checksum == crc32c::crc32c(&file.snapshot));
     Ok(intact.and_then(|file| prost::Message::decode(file.snapshot).ok()))

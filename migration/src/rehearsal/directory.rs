@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use datadir::{
-    DataDirError, HISTORY, INDEX, clear_unfinished, create_file, engine_files, lock_dir, make_dir,
+    DataDirError, HISTORY, INDEX, clear_unfinished, create_file, engine_files, links, lock_dir, make_dir,
     remove_file, sync_dir,
 };
 use storage::deletion::{self, Evidence};
@@ -129,7 +129,7 @@ pub(super) fn difference_in(member: &Path) -> Option<String> {
 }
 
 fn read_difference(folder: &Path) -> Option<String> {
-    match fs::read(folder.join(DIFFERENCE)) {
+    match links::read(&folder.join(DIFFERENCE)) {
         Ok(text) => Some(String::from_utf8_lossy(&text).trim_end().to_owned()),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => Some(format!("its description cannot be read: {error}")),

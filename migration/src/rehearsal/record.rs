@@ -8,11 +8,10 @@
 //! Only the release that has written the file uses it, because another one may apply an entry differently. The field
 //! `release` is therefore the version of the format. The file may be older than the store's checkpoint, or newer.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use datadir::{DataDirError, create_file, remove_file, rename};
+use datadir::{DataDirError, create_file, links, remove_file, rename};
 use engine::types::{MemberId, Revision};
 use serde::{Deserialize, Serialize};
 use storage::deletion::Evidence;
@@ -129,7 +128,7 @@ impl Record {
     /// Reads the record in the folder `dir`, and checks that this release would convert entries with `limits` in the same
     /// way. The file is replaced atomically, so this needs no lock.
     pub(super) fn read(dir: &Path, limits: ApplyLimits) -> Result<Record, Unfit> {
-        let record = match fs::read(dir.join(RECORD)) {
+        let record = match links::read(&dir.join(RECORD)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(Unfit::Absent),
             contents => Record::decode(&contents.map_err(|_| Unfit::DamagedRecord)?)?,
         };

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use datadir::{DataDirError, etcd_segments};
+use datadir::{DataDirError, etcd_segments, links};
 use storage::wal::Identity;
 
 use crate::etcd::wal::{EtcdLog, WalPosition, frame_len, segment_number};
@@ -94,6 +94,6 @@ fn open_segment(dir: &Path, number: u64) -> Result<Option<(PathBuf, File)>, Data
     let Some(path) = etcd_segments(dir)?.into_iter().find(|path| segment_number(path) == number) else {
         return Ok(None);
     };
-    let file = File::open(&path).map_err(|error| DataDirError::Io(path.clone(), "open", error))?;
+    let file = links::open(&path).map_err(|error| DataDirError::Io(path.clone(), "open", error))?;
     Ok(Some((path, file)))
 }
