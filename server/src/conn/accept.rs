@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use service::ConnKind;
 use service::http::endpoints::{Port, Traffic};
-use service::http::sniff::{LINE_LEN_MAX, Protocol, awaits_settings, sniff};
+use service::http::sniff::{LINE_LEN_MAX, Protocol, awaits_settings, reconnect_frames, sniff};
 
 use super::connections::Opening;
 use super::handler::{ConnectionHandler, SniffedConn};
@@ -23,6 +23,14 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Delay between two checks of whether a held HTTP/2 handshake may be answered.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Time after which a client whose handshake is still held is told to connect again. gRPC would give up after 20
+/// seconds, and pause for longer after each such failure, up to two minutes.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Time for which that client's input is then discarded. A close with unread input would reset the connection, which can
+/// destroy the frames.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Number of connections after which the accepting task yields, so that a flood of them cannot occupy the thread.
 const ACCEPTS_BEFORE_YIELD: usize = 32;
@@ -156,7 +164,9 @@ async fn serve_stream<H: ConnectionHandler>(
             // The dispatcher enforces the timeouts of HTTP/2 connections.
             drop(deadline);
             let held = Box::pin(hold_handshake(&*handler, &mut stream, &mut head));
-            permit.unless_displaced(held).await.ok_or(io::ErrorKind::ConnectionAborted)??;
+            if permit.unless_displaced(held).await.transpose()? != Some(HoldEnd::Serve) {
+                return Ok(());
+            }
             http2::serve(handler, stream, permit, port, kind, head).await
         }
         (Protocol::Peer, _) if *port != Port::Peer => reject(),
@@ -175,24 +185,41 @@ async fn serve_stream<H: ConnectionHandler>(
     }
 }
 
+/// What to do with a connection whose handshake is no longer held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HoldEnd {
+    Serve,
+    /// The client has been told to connect again.
+    Close,
+}
+
 /// Leaves the handshake of a gRPC client unanswered while the member is [not ready](service::holds_handshake) for it.
-/// A request ends the wait. Further input is appended to `head`.
+/// A request ends the wait, and so does [`HOLD_TIME_MAX`]. Further input is appended to `head`.
 async fn hold_handshake(
     handler: &impl ConnectionHandler,
     stream: &mut Stream,
     head: &mut Vec<u8>,
-) -> io::Result<()> {
+) -> io::Result<HoldEnd> {
     let connections = handler.connections();
     let began_at = Instant::now();
     while connections.holds_handshake(began_at.elapsed()) && awaits_settings(head) {
         let mut chunk = [0; LINE_LEN_MAX];
+        if began_at.elapsed() >= HOLD_TIME_MAX {
+            let send_and_drain = async {
+                stream.send(&reconnect_frames()).await?;
+                while stream.receive(&mut chunk).await? > 0 {}
+                io::Result::Ok(())
+            };
+            connections.context.runtime.timeout(DRAIN_TIME_MAX, send_and_drain).await.transpose()?;
+            return Ok(HoldEnd::Close);
+        }
         let read = connections.context.runtime.timeout(HOLD_POLL_INTERVAL, stream.receive(&mut chunk));
         match read.await.transpose()? {
             Some(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             len => head.extend_from_slice(&chunk[..len.unwrap_or(0)]),
         }
     }
-    Ok(())
+    Ok(HoldEnd::Serve)
 }
 
 /// Returns what an HTTP/2 connection on `port` may carry, or `None` if HTTP/2 is not allowed. Non-gRPC HTTP

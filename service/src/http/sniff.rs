@@ -6,7 +6,8 @@
 //! Otherwise it is closed without a response. In addition, a byte that cannot occur in a request line decides
 //! immediately, so a TLS client that connects to a plaintext port does not have to wait.
 
-use net::h2::frame::{Frame, PREFACE, kind};
+use net::h2::frame::{Frame, PREFACE, kind, put_goaway};
+use net::h2::{Reason, settings};
 use peer::hello::MAGIC;
 
 /// Maximum length of an HTTP/1 request line, in bytes.
@@ -55,6 +56,18 @@ pub fn awaits_settings(head: &[u8]) -> bool {
     head.len() <= LINE_LEN_MAX
         && std::iter::from_fn(|| Frame::take(&mut frames).ok().flatten())
             .all(|frame| frame.kind != kind::HEADERS)
+}
+
+/// Returns the frames that make a client which [awaits the settings](awaits_settings) connect again at once.
+///
+/// They complete the handshake, which resets gRPC's back-off, and end the connection. The client may consider it ready
+/// between the two frames, and grpc-go repeats an unprocessed call only once. The settings therefore allow no
+/// stream, so that such a call waits unsent, and then takes another connection.
+pub fn reconnect_frames() -> Vec<u8> {
+    let mut frames = Vec::new();
+    settings::put_grpc_go(&mut frames, Some(0));
+    put_goaway(&mut frames, 0, Reason::NoError, b"member is not ready");
+    frames
 }
 
 /// Returns whether `line` has the form `METHOD TARGET HTTP/1.x`.
@@ -116,6 +129,16 @@ mod tests {
         net::h2::frame::put(&mut head, kind::HEADERS, 0, 1, &[0x82]);
         assert!((PREFACE.len()..head.len()).all(|len| awaits_settings(&head[..len])));
         assert!(!awaits_settings(&head));
+    }
+
+    #[test]
+    fn frames_that_end_a_hold_allow_no_stream_and_report_no_error() {
+        let frames = reconnect_frames();
+        let mut input = &frames[..];
+        let [first, second] = [(); 2].map(|()| Frame::take(&mut input).unwrap().unwrap());
+        assert_eq!((first.kind, second.kind, input.len()), (kind::SETTINGS, kind::GOAWAY, 0));
+        assert!(first.payload.chunks(6).any(|setting| setting == [0, 3, 0, 0, 0, 0]));
+        assert_eq!(second.payload[..8], [0; 8]);
     }
 
     #[test]
