@@ -14,6 +14,7 @@
 //! | [`history`] | records and chunks of the MVCC history |
 //! | [`meta`] | meta pages, and everything else that is read when a data directory is opened |
 //! | [`peer`] | the peer protocol between members |
+//! | [`etcd_wal`] | a segment of etcd's WAL, whose entries are converted |
 //!
 //! This crate does not need cargo-fuzz. `cargo test` runs each target on its corpus and on a fixed sequence
 //! of mutations from [`mutate`]. The programs in `fuzz/fuzz_targets` pass the same functions to libFuzzer.
@@ -63,6 +64,8 @@ pub mod meta;
 
 pub mod peer;
 
+pub mod etcd_wal;
+
 /// A fuzz target and its starting inputs.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
@@ -77,7 +80,7 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     Target { name: "grpc", run: grpc::target, seeds: grpc::seeds, rounds: 100_000 },
     Target { name: "hpack", run: hpack::target, seeds: hpack::seeds, rounds: 100_000 },
     Target { name: "pb", run: pb::target, seeds: pb::seeds, rounds: 100_000 },
@@ -87,6 +90,7 @@ pub const TARGETS: [Target; 9] = [
     Target { name: "history", run: history::target, seeds: history::seeds, rounds: 100_000 },
     Target { name: "meta", run: meta::target, seeds: meta::seeds, rounds: 2_000 },
     Target { name: "peer", run: peer::target, seeds: peer::seeds, rounds: 100_000 },
+    Target { name: "etcd_wal", run: etcd_wal::target, seeds: etcd_wal::seeds, rounds: 10_000 },
 ];
 
 /// Returns the names and contents of the generated files in a target's corpus: its seeds, and one mutation of

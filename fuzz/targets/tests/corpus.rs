@@ -79,7 +79,7 @@ macro_rules! fuzzed {
     };
 }
 
-fuzzed!(grpc hpack pb command wal index history meta peer);
+fuzzed!(grpc hpack pb command wal index history meta peer etcd_wal);
 
 #[test]
 fn checked_in_corpus_matches_the_generated_seeds() {

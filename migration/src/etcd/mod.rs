@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `member` | the state of a whole member, in Kontiki's terms |
 //! | `database`, `segments`, `membership`, `v2_store` | its four parts: the bbolt file, the WAL's files, Raft's configuration and the v2 store |
+//! | `inspect` | the readers of the WAL on bytes, for the fuzz target |
 //! | `ambiguity` | the entries that etcd may have applied differently |
 //! | `entry` | the conversion of one entry |
 //! | `wal`, `snap_file`, `messages` | the formats of the WAL and the `.snap` files, and etcd's protobuf messages, which a rollback writes too |
@@ -13,6 +14,7 @@ pub(crate) mod ambiguity;
 pub(crate) mod confirm;
 pub(crate) mod database;
 pub(crate) mod entry;
+pub(crate) mod inspect;
 pub(crate) mod member;
 mod membership;
 pub(crate) mod messages;

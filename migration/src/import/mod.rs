@@ -45,6 +45,7 @@ pub use self::preview::{DatabaseSummary, ImportPreview};
 pub use crate::error::ImportError;
 use crate::etcd::database::{DatabaseFile, EtcdState};
 pub use crate::etcd::entry::ApplyLimits;
+pub use crate::etcd::inspect::SegmentReading;
 use crate::etcd::member::{EtcdMember, ImportedLog};
 use crate::handover::{KeptFiles, Paths};
 pub use crate::quota::QuotaUsage;
