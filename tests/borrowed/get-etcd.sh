@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Builds the etcd releases that tests and benchmarks compare with, from their Go modules.
 #
-#   get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark] [tools-amd64] [tools-arm64]      default: etcd36 etcd37
+#   get-etcd.sh [etcd34] [etcd35] [etcd36] [etcd37] [benchmark] [tools-amd64] [tools-arm64]      default: etcd36 etcd37
 #
-# etcd35, etcd36 and etcd37 build etcd, etcdctl and etcdutl into bin/NAME. benchmark builds etcd's
-# benchmark tool into bin. tools-ARCH builds etcdctl and etcdutl for the container image into bin/NAME.
+# etcd35, etcd36 and etcd37 build etcd, etcdctl and etcdutl into bin/NAME, and etcd34 only etcd. benchmark builds
+# etcd's benchmark tool into bin. tools-ARCH builds etcdctl and etcdutl for the container image into bin/NAME.
 # Programs that already exist in the right version are kept. The script needs Go, and its first run takes a few minutes.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -49,12 +49,14 @@ flock 9
 [ $# -gt 0 ] || set -- etcd36 etcd37
 for name in "$@"; do
   case $name in
+    # The tags of 3.4 are not valid versions of its module, so Go knows 3.4.31 only by its commit.
+    etcd34) build "$here/bin/etcd34/etcd" go.etcd.io/etcd v0.5.0-alpha.5.0.20240320135013-950cd5fbe6ca ;;
     etcd35) build_release etcd35 v3.5.37 ;;
     etcd36) build_release etcd36 v3.6.18 ;;
     etcd37) build_release etcd37 "$newest" ;;
     tools-amd64 | tools-arm64) GOARCH=${name#tools-} build_tools "$name" "$newest" ;;
     # The module of the benchmark tool was last published at this version.
     benchmark) build "$here/bin/benchmark" go.etcd.io/etcd/v3/tools/benchmark v3.6.8 ;;
-    *) echo "usage: get-etcd.sh [etcd35] [etcd36] [etcd37] [benchmark] [tools-amd64] [tools-arm64]" >&2; exit 2 ;;
+    *) echo "usage: get-etcd.sh [etcd34] [etcd35] [etcd36] [etcd37] [benchmark] [tools-amd64] [tools-arm64]" >&2; exit 2 ;;
   esac
 done

@@ -211,7 +211,7 @@ fn builds() -> Vec<Check> {
     vec![
         package_build("amd64"),
         check(DEBUG, debug.into_iter().chain(programs)).locks("target/debug"),
-        check(ETCD, [get_etcd(&["etcd35", "etcd36", "etcd37"])]),
+        check(ETCD, [get_etcd(&["etcd34", "etcd35", "etcd36", "etcd37"])]),
         suite("etcd-common"),
         suite("kubernetes"),
         // This build reuses many packages of the previous one.

@@ -3,13 +3,14 @@
 //! A switch that cannot use the preparation imports in full, and so serves the right data too. Every test therefore
 //! also states which [`Import`] it expects. This module has the helpers, and the tests of single runs beside a sole
 //! voter. `follow` tests `--follow`, `unfit` the preparations that must not be used, `crashes` kills at each file
-//! operation, `loaded` fills the quota, and `clusters` switches three members.
+//! operation, `loaded` fills the quota, `upgraded` begins on etcd 3.4, and `clusters` switches three members.
 
 mod clusters;
 mod crashes;
 mod follow;
 mod loaded;
 mod unfit;
+mod upgraded;
 
 use std::fs;
 use std::net::SocketAddr;

@@ -83,6 +83,16 @@ impl Binary {
         Binary::etcd_in("ETCD35_DIR", "etcd35")
     }
 
+    /// Returns etcd 3.4: the program `etcd` in `ETCD34_DIR` if set, and in `tests/borrowed/bin/etcd34`
+    /// otherwise.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError::Missing`] if the file does not exist.
+    pub fn etcd_3_4() -> Result<Binary, StartError> {
+        Binary::etcd_in("ETCD34_DIR", "etcd34")
+    }
+
     fn etcd_in(variable: &str, release: &str) -> Result<Binary, StartError> {
         let dir = match std::env::var_os(variable) {
             Some(dir) => PathBuf::from(dir),
