@@ -28,12 +28,12 @@ impl BufferPool {
         free.map_or_else(Vec::new, |at| self.buffers.remove(at).into())
     }
 
-    /// Takes the buffer of a chunk that has left the cache.
+    /// Takes the buffer of a chunk that has left the cache. `bytes` is the start of a buffer of `buffer_bytes`.
     ///
     /// The buffer is pooled if it has the standard size and the pool has space. Otherwise it is released to
     /// the operating system.
-    pub(super) fn recycle(&mut self, bytes: Bytes) {
-        if bytes.len() == self.chunk_bytes && self.buffers.len() < BUFFERS_MAX {
+    pub(super) fn recycle(&mut self, bytes: Bytes, buffer_bytes: usize) {
+        if buffer_bytes == self.chunk_bytes && self.buffers.len() < BUFFERS_MAX {
             self.buffers.push(bytes);
         } else {
             pager::free_to_os(bytes);
@@ -47,12 +47,14 @@ mod tests {
 
     #[test]
     fn buffer_is_reused_once_its_last_reader_is_gone() {
-        let (mut pool, reader) = (BufferPool::new(4096), Bytes::from(vec![1; 4096]));
+        let mut partly_used = vec![1; 8192];
+        partly_used.truncate(4096);
+        let (mut pool, reader) = (BufferPool::new(8192), Bytes::from(partly_used));
         let address = reader.as_ptr();
-        pool.recycle(reader.clone());
+        pool.recycle(reader.clone(), 8192);
         assert_eq!(pool.take().capacity(), 0);
         drop(reader);
         let reused = pool.take();
-        assert_eq!(reused.as_ptr(), address);
+        assert_eq!((reused.as_ptr(), reused.capacity()), (address, 8192));
     }
 }

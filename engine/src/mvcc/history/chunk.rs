@@ -8,7 +8,7 @@
 //!       0          4  magic "KTKC"
 //!       4          2  format, 1
 //!       6          2  reserved, 0
-//!       8          4  region: bytes from this header to the end of the trailer, a multiple of 4096
+//!       8          4  reserved bytes: the distance to the next chunk of the file, a multiple of 4096
 //!      12          4  CRC-32 of bytes 0..12 and 16..32
 //!      16          8  sequence number of the first record
 //!      24          8  main revision of the first record
@@ -19,10 +19,13 @@
 //!  region-12       4  CRC-32 of the table
 //!  region-8        8  last sequence number
 //! ```
-//! All integers are little-endian. Each byte of a chunk is written once, from front to back. A checkpoint may
-//! write the part that is filled so far, padded to a block boundary, and later records then start at the next
-//! block. The table is written only when the chunk is finished. Until then it exists only in memory, and a
-//! restart rebuilds it by parsing the records of the active chunk.
+//! All integers are little-endian. A checkpoint may write the part that is filled so far, padded to a block
+//! boundary, and later records then start at the next block. The table is written only when the chunk is finished.
+//! Until then it exists only in memory, and a restart rebuilds it by parsing the records of the active chunk.
+//!
+//! The size of the region is a multiple of 4096, and readers take it from the chunk's row in the index. A chunk is
+//! finished with the fewest blocks that hold it. Its header then reserves exactly those, unless a checkpoint has
+//! made the header final. In that case an unused gap follows the region.
 //!
 //! Reclaim and snapshot import produce chunks in the same format ([`PackedChunk`]). A rewritten chunk covers
 //! the whole range of the chunks that it replaces. Its header keeps their first sequence number and revision
@@ -40,7 +43,7 @@ use storage::pager;
 use crate::mvcc::history::record::{self, CorruptRecord, NewRecord, Record};
 use crate::types::{Revision, Seq};
 
-/// Default size of a chunk, in bytes. A record that does not fit starts a larger chunk.
+/// Default size up to which a chunk is filled, in bytes. A record that does not fit starts a larger chunk.
 pub(crate) const DEFAULT_CHUNK_BYTES: usize = 256 * 1024;
 
 /// The size of a chunk's header, in bytes.
@@ -283,13 +286,9 @@ impl ActiveChunk {
         let region = needed.next_multiple_of(BLOCK_SIZE).max(default_size);
         bytes.clear();
         bytes.reserve(region);
-        put_header(&mut bytes, region, first_seq, first_main);
-        ActiveChunk {
-            bytes,
-            table: RecordTable::new(first_seq, first_main),
-            region,
-            has_unsealed_record: false,
-        }
+        let table = RecordTable::new(first_seq, first_main);
+        bytes.extend_from_slice(&header(region, &table));
+        ActiveChunk { bytes, table, region, has_unsealed_record: false }
     }
 
     /// Rebuilds the active chunk of a checkpoint.
@@ -327,9 +326,20 @@ impl ActiveChunk {
         Ok(active)
     }
 
-    /// Returns the size that the chunk takes in its segment file, in bytes.
+    /// Returns the size that the header reserves in the segment file, in bytes. The chunk cannot grow beyond it.
     pub fn region(&self) -> usize {
         self.region
+    }
+
+    /// Returns the size of the fewest blocks that hold the records and their table, in bytes.
+    fn needed_bytes(&self) -> usize {
+        (self.bytes.len() + self.table.encoded_len()).next_multiple_of(BLOCK_SIZE)
+    }
+
+    /// Makes the header reserve only the blocks that the chunk needs now. No checkpoint may have written the header.
+    pub(super) fn release_unused_blocks(&mut self) {
+        self.region = self.needed_bytes();
+        self.bytes[..HEADER_LEN].copy_from_slice(&header(self.region, &self.table));
     }
 
     /// Returns the number of bytes used so far by the header, the records and padding.
@@ -401,21 +411,18 @@ impl ActiveChunk {
         self.bytes.len().next_multiple_of(BLOCK_SIZE) + self.table.encoded_len() + BLOCK_SIZE > self.region
     }
 
-    /// Appends the table, and returns the bytes of the whole region together with the table.
+    /// Appends the table, and returns the bytes of the finished chunk together with the table. They may be fewer than
+    /// the header reserves.
     ///
     /// # Panics
     ///
     /// Panics if the last record is not sealed.
     pub fn finish(mut self) -> (Vec<u8>, RecordTable) {
         assert!(!self.has_unsealed_record, "cannot finish a chunk whose last record is not sealed");
-        self.bytes.resize(self.region - self.table.encoded_len(), 0);
+        let (len, first_seq) = (self.needed_bytes(), self.table.first_seq);
+        assert!(len <= self.region, "chunk {first_seq} needs {len} bytes, but reserves {}", self.region);
+        self.bytes.resize(len - self.table.encoded_len(), 0);
         self.table.encode(&mut self.bytes);
-        assert_eq!(
-            self.bytes.len(),
-            self.region,
-            "the table of chunk {} must end its region",
-            self.table.first_seq
-        );
         // The table stays in memory for as long as the chunk exists, so release its excess capacity.
         self.table.rows.shrink_to_fit();
         (self.bytes, self.table)
@@ -560,9 +567,7 @@ impl PackedChunk {
         let region = self.region();
         self.bytes.resize(self.start + region - self.table.encoded_len(), 0);
         self.table.encode(&mut self.bytes);
-        let mut header = Vec::with_capacity(HEADER_LEN);
-        put_header(&mut header, region, self.table.first_seq, self.table.first_main);
-        self.bytes[self.start..][..HEADER_LEN].copy_from_slice(&header);
+        self.bytes[self.start..][..HEADER_LEN].copy_from_slice(&header(region, &self.table));
         (self.bytes, self.table)
     }
 }
@@ -574,16 +579,17 @@ fn skip_padding(bytes: &[u8], at: usize) -> usize {
     if starts_here || at.is_multiple_of(BLOCK_SIZE) { at } else { at.next_multiple_of(BLOCK_SIZE) }
 }
 
-fn put_header(out: &mut Vec<u8>, region: usize, first_seq: Seq, first_main: Revision) {
-    out.extend_from_slice(&MAGIC);
-    out.extend_from_slice(&FORMAT.to_le_bytes());
-    out.extend_from_slice(&[0; 2]);
-    out.extend_from_slice(&u32::try_from(region).expect("a chunk is smaller than 4 GiB").to_le_bytes());
-    out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&first_seq.0.to_le_bytes());
-    out.extend_from_slice(&first_main.0.to_le_bytes());
-    let crc = header_crc(out);
+/// Returns the header of the chunk that has `table` and reserves `region` bytes.
+fn header(region: usize, table: &RecordTable) -> [u8; HEADER_LEN] {
+    let mut out = [0; HEADER_LEN];
+    out[..4].copy_from_slice(&MAGIC);
+    out[4..6].copy_from_slice(&FORMAT.to_le_bytes());
+    out[8..12].copy_from_slice(&u32::try_from(region).expect("a chunk is smaller than 4 GiB").to_le_bytes());
+    out[16..24].copy_from_slice(&table.first_seq.0.to_le_bytes());
+    out[24..].copy_from_slice(&table.first_main.0.to_le_bytes());
+    let crc = header_crc(&out);
     out[12..16].copy_from_slice(&crc.to_le_bytes());
+    out
 }
 
 fn header_crc(bytes: &[u8]) -> u32 {
@@ -593,7 +599,7 @@ fn header_crc(bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Returns the region size, first sequence number and first revision from a chunk header.
+/// Returns the reserved bytes, first sequence number and first revision from a chunk header.
 pub(super) fn parse_header(bytes: &[u8]) -> Result<(usize, Seq, Revision), ChunkError> {
     if bytes.len() < HEADER_LEN || bytes[..4] != MAGIC {
         return Err(ChunkError::NotAChunk);
@@ -633,8 +639,8 @@ mod tests {
     #[test]
     fn finished_chunk_finds_records_by_sequence_number_and_revision() {
         let (bytes, table) = filled(100).finish();
-        assert_eq!(bytes.len(), DEFAULT_CHUNK_BYTES);
-        let tail = &bytes[DEFAULT_CHUNK_BYTES - RecordTable::tail_len(100)..];
+        assert_eq!(bytes.len(), 3 * BLOCK_SIZE, "each record takes 72 bytes and a row");
+        let tail = &bytes[bytes.len() - RecordTable::tail_len(100)..];
         let read = RecordTable::parse(tail, Seq(10), Revision(5)).unwrap();
         assert_eq!(read, table);
         for n in 0..100 {

@@ -72,6 +72,7 @@ impl ReadCounter {
 pub(super) struct ChunkCache {
     /// The cached chunks, in the order in which their writes completed.
     cached: VecDeque<Seq>,
+    /// The size of their buffers, which may be larger than the chunks.
     cached_bytes: usize,
     mapped: BTreeSet<Seq>,
     /// The sum of [`History::mapping_cost`] over the mapped chunks.
@@ -113,18 +114,20 @@ impl History {
     pub(super) fn on_chunk_written(&mut self, first: Seq) {
         let slot = self.records.finished.find_by_seq_mut(first).expect("a written chunk is in the directory");
         slot.written = true;
-        let info = slot.info;
+        let (info, buffer_bytes) = (slot.info, slot.buffer_bytes);
+        self.unwritten_spare_bytes -= buffer_bytes - info.region as usize;
         if self.mapping_cost(&info) <= self.config.mapped_bytes {
             self.records.cold.enqueue(LoadRequest::Mapping(first));
         }
         self.cache.cached.push_back(first);
-        self.cache.cached_bytes += info.region as usize;
+        self.cache.cached_bytes += buffer_bytes;
         while self.cache.cached_bytes > self.config.cache_bytes {
             let oldest = self.cache.cached.pop_front().expect("the cached bytes belong to a chunk");
-            let slot = self.records.finished.find_by_seq_mut(oldest);
-            let bytes = slot.and_then(|slot| slot.bytes.take()).expect("a cached chunk has its buffer");
-            self.cache.cached_bytes -= bytes.len();
-            self.buffer_pool.recycle(bytes);
+            let slot =
+                self.records.finished.find_by_seq_mut(oldest).expect("a cached chunk is in the directory");
+            let bytes = slot.bytes.take().expect("a cached chunk has its buffer");
+            self.cache.cached_bytes -= slot.buffer_bytes;
+            self.buffer_pool.recycle(bytes, slot.buffer_bytes);
             self.push_delta(|| HistoryDelta::Evicted(oldest));
         }
     }
@@ -134,8 +137,8 @@ impl History {
         let first = old.info.first_seq;
         if let Some(bytes) = old.bytes {
             self.cache.cached.retain(|cached| *cached != first);
-            self.cache.cached_bytes -= bytes.len();
-            self.buffer_pool.recycle(bytes);
+            self.cache.cached_bytes -= old.buffer_bytes;
+            self.buffer_pool.recycle(bytes, old.buffer_bytes);
         }
         if self.cache.mapped.remove(&first) {
             self.cache.mapped_bytes -= self.mapping_cost(&old.info);

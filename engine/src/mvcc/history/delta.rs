@@ -54,7 +54,7 @@ impl HistoryDelta {
     pub(crate) fn chunk_bytes(&self) -> usize {
         match self {
             HistoryDelta::Finished(chunk) | HistoryDelta::Replaced { replacement: Some(chunk), .. } => {
-                chunk.bytes.as_ref().map_or(0, Bytes::len)
+                chunk.bytes.as_ref().map_or(0, |_| chunk.buffer_bytes)
             }
             _ => 0,
         }

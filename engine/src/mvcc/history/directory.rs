@@ -105,6 +105,8 @@ pub(crate) struct FinishedChunk {
     pub table: Option<Arc<RecordTable>>,
     /// The buffer in which the chunk was built, while the chunk is unwritten or cached.
     pub bytes: Option<Bytes>,
+    /// The memory that `bytes` holds. It exceeds their length if the chunk was finished before it was full.
+    pub buffer_bytes: usize,
     /// The chunk's bytes in its segment file, while they are mapped. They must be verified on every access.
     pub mapped: Option<Bytes>,
     /// Whether the write to the segment file has completed. Only then may `bytes` be evicted.
@@ -124,6 +126,7 @@ impl FinishedChunk {
             info,
             table: None,
             bytes: None,
+            buffer_bytes: info.region as usize,
             mapped: None,
             written: true,
             reads: ReadCounter::default(),

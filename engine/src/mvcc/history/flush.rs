@@ -129,7 +129,7 @@ impl WriteQueue {
     /// Returns whether the operation at the front of the queue must wait for one that is in flight.
     ///
     /// All operations wait for the creation of a file. In addition, the last write of a chunk waits for any
-    /// earlier part of the chunk that a checkpoint is writing. Writes complete in any order, and the chunk
+    /// earlier part of the chunk that is being written. Writes complete in any order, and the chunk
     /// may be evicted as soon as its last write completes, so a read could otherwise see an unwritten part.
     fn must_wait(&self) -> bool {
         let ends_chunk = match self.queue.front() {

@@ -7,12 +7,12 @@
 //!
 //! # Writing
 //!
-//! Records are appended to an in-memory [`ActiveChunk`] of 256 KiB. A full chunk is *finished*: it is written
-//! to a 64 MiB *segment* file. It keeps its buffer for a short time, and is then read through a memory mapping
-//! of the file while it is recent or being read. Responses to clients never wait for these writes, because
-//! the WAL already holds the same data. After a crash, replay appends the lost records again at the same
-//! offsets. Only a checkpoint syncs the segment files, and its meta page stores where the durable history
-//! ends ([`HistoryMark`]).
+//! Records are appended to an in-memory [`ActiveChunk`] of 256 KiB. When the next record does not fit, the chunk
+//! is *finished*: its used blocks are written to a 64 MiB *segment* file. It keeps its buffer for a short time, and
+//! is then read through a memory mapping of the file while it is recent or being read. Responses to clients never
+//! wait for these writes, because the WAL already holds the same data. A checkpoint syncs the segment files, and
+//! its meta page stores where the durable history ends ([`HistoryMark`]). After a crash, replay appends the lost
+//! records again from there, over whatever the file holds.
 //!
 //! # Reading
 //!
@@ -95,8 +95,8 @@ pub use run::verify_chunk;
 pub struct HistoryConfig {
     /// Target size of a segment file. A new segment is started when the next chunk would exceed it.
     pub segment_bytes: u64,
-    /// Size of a chunk, which must be a multiple of 4096. Only a chunk that starts with an oversized record
-    /// is larger.
+    /// Size up to which a chunk is filled, which must be a multiple of 4096. Only a chunk that starts with an
+    /// oversized record is larger.
     pub chunk_bytes: usize,
     /// Budget for the most recently written chunks, which stay in the process's own memory.
     pub cache_bytes: usize,
@@ -162,8 +162,12 @@ pub struct History {
     /// Segment number and offset of the active chunk, or of the next chunk if there is no active one.
     segment: u64,
     offset: u64,
-    /// Bytes of the active chunk that checkpoints have already queued for writing.
+    /// Bytes of the active chunk that checkpoints have already queued for writing. They are never written again.
     submitted: usize,
+    /// Bytes of the active chunk that a checkpoint or [`History::sync`] has queued for writing.
+    synced: usize,
+    /// Bytes by which the buffers of the unwritten chunks are larger than those chunks.
+    unwritten_spare_bytes: usize,
     /// First sequence numbers of the chunks finished since the last [`History::take_finished`].
     new_rows: Vec<Seq>,
     /// Whether records have been appended since the last [`History::end_transaction`].
@@ -195,6 +199,8 @@ impl History {
             segment: 0,
             offset: 0,
             submitted: 0,
+            synced: 0,
+            unwritten_spare_bytes: 0,
             new_rows: Vec::new(),
             in_transaction: false,
             jumps: JumpTable::default(),
@@ -264,6 +270,7 @@ impl History {
             let active = ActiveChunk::reopen(bytes.to_vec(), mark.records)
                 .map_err(|error| HistoryError::in_chunk(file, mark.offset, error))?;
             history.submitted = mark.written as usize;
+            history.synced = mark.written as usize;
             history.records.active = Some(active);
         }
         let last_found = history.records.active.as_ref().map(|active| active.table().last_seq());
@@ -457,9 +464,13 @@ impl History {
     fn finish_active(&mut self) {
         let Some(mut active) = self.records.active.take() else { return };
         active.seal_record(false);
-        let (first_seq, region) = (active.table().first_seq(), active.region());
+        let (first_seq, buffer_bytes) = (active.table().first_seq(), active.region());
+        if self.submitted == 0 {
+            active.release_unused_blocks();
+        }
+        let reserved_bytes = active.region();
         let (bytes, table) = active.finish();
-        let bytes = Bytes::from(bytes);
+        let (region, bytes) = (bytes.len(), Bytes::from(bytes));
         let info = ChunkInfo {
             first_seq,
             last_seq: table.last_seq(),
@@ -473,13 +484,20 @@ impl History {
         };
         let at = self.offset + self.submitted as u64;
         self.write_queue.write(self.segment, at, bytes.slice(self.submitted..), Some(first_seq));
-        let slot = FinishedChunk::unwritten(info, table, bytes);
+        if region < reserved_bytes {
+            // The gap is a hole in the file. Its last block is written, because a file must reach the mark of a checkpoint.
+            let at = self.offset + (reserved_bytes - BLOCK_SIZE) as u64;
+            self.write_queue.write(self.segment, at, Bytes::from(vec![0; BLOCK_SIZE]), None);
+        }
+        self.unwritten_spare_bytes += buffer_bytes - region;
+        let slot = FinishedChunk { buffer_bytes, ..FinishedChunk::unwritten(info, table, bytes) };
         self.push_delta(|| HistoryDelta::Finished(slot.clone()));
         self.records.finished.push(slot);
         self.new_rows.push(first_seq);
         self.register_chunk(info);
-        self.offset += region as u64;
+        self.offset += reserved_bytes as u64;
         self.submitted = 0;
+        self.synced = 0;
     }
 
     /// Returns the first sequence numbers of the chunks finished since the last call.
@@ -517,6 +535,7 @@ impl History {
                 let data = Bytes::copy_from_slice(active.pad(self.submitted));
                 self.write_queue.write(self.segment, self.offset + self.submitted as u64, data, None);
                 self.submitted = active.filled();
+                self.synced = active.filled();
             }
             mark.written = active.filled() as u32;
             mark.records = active.records();
@@ -525,12 +544,32 @@ impl History {
         mark
     }
 
-    /// Returns whether the active chunk has records that only [`History::begin_checkpoint`] would write before it is full.
-    pub fn has_unwritten_records(&self) -> bool {
-        self.records.active.as_ref().is_some_and(|active| active.filled() > self.submitted)
+    /// Starts writing and syncing all records without a checkpoint, so that a salvage finds them if the WAL is damaged.
+    ///
+    /// No restart depends on these blocks, so they may be written again and the chunk is not padded. A client that
+    /// writes rarely would otherwise use up a whole block each time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a transaction is open, or if the history is not [stable](History::is_stable).
+    pub fn sync(&mut self) {
+        assert!(!self.in_transaction, "cannot sync the history inside a transaction");
+        if let Some(active) = self.records.active.as_ref().filter(|active| active.filled() > self.synced) {
+            let from = self.synced - self.synced % BLOCK_SIZE;
+            let mut data = active.bytes()[from..].to_vec();
+            data.resize(data.len().next_multiple_of(BLOCK_SIZE), 0);
+            self.write_queue.write(self.segment, self.offset + from as u64, data.into(), None);
+            self.synced = active.filled();
+        }
+        self.write_queue.barrier();
     }
 
-    /// Returns whether everything up to the last [`HistoryMark`] has been synced to disk.
+    /// Returns whether the active chunk has records that neither a checkpoint nor [`History::sync`] has written.
+    pub fn has_unwritten_records(&self) -> bool {
+        self.records.active.as_ref().is_some_and(|active| active.filled() > self.synced)
+    }
+
+    /// Returns whether the last checkpoint or [`History::sync`] has made its records durable.
     pub fn is_stable(&self) -> bool {
         !self.write_queue.has_barrier()
     }

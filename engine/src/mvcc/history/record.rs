@@ -14,7 +14,7 @@
 //! ```
 //! All integers are little-endian. Records start at multiples of 8 bytes so that the header of a resident
 //! record can be read in place, and the gaps are zeroed. A length of 0 means that the current 4 KiB block has
-//! no more records. A checkpoint pads to the next block in this way, so that a block with durable data is
+//! no more records. A checkpoint pads to the next block in this way, so that a block that it refers to is
 //! never written again.
 //!
 //! The `KeyValue` is stored in its protobuf encoding (the "wire form") because range responses, watch events

@@ -443,9 +443,9 @@ impl History {
         self.write_queue.queued_bytes()
     }
 
-    /// Returns the number of bytes in writes that are queued or in flight.
+    /// Returns the memory that the queued writes and those in flight hold, in bytes.
     pub fn unwritten_bytes(&self) -> usize {
-        self.write_queue.unwritten_bytes()
+        self.write_queue.unwritten_bytes() + self.unwritten_spare_bytes
     }
 
     /// Returns whether empty segments are waiting for a checkpoint before they can be deleted.

@@ -11,7 +11,7 @@ use crate::types::Seq;
 pub(crate) enum ScrubExtent {
     /// A finished chunk.
     Finished(ChunkInfo),
-    /// The start of the active chunk, which checkpoints have written.
+    /// The start of the active chunk, as far as it has been synced.
     Active {
         /// The number of the segment that holds the chunk.
         segment: u64,
@@ -40,8 +40,8 @@ impl History {
         if let Some(chunk) = later.find(|chunk| chunk.info.first_seq > after && chunk.written) {
             return Some(ScrubExtent::Finished(chunk.info));
         }
-        let active = ScrubExtent::Active { segment: self.segment, offset: self.offset, len: self.submitted };
-        (self.submitted > 0 && self.is_stable()).then_some(active)
+        let active = ScrubExtent::Active { segment: self.segment, offset: self.offset, len: self.synced };
+        (self.synced > 0 && self.is_stable()).then_some(active)
     }
 
     /// Returns whether `extent` is still part of the history. Reclaim may have rewritten it and deleted its

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use storage::disk::Caching;
 
+use super::chunk::PackedChunk;
 use super::purpose::ReadPurpose;
 use super::*;
 use crate::mvcc::CacheMiss;
@@ -551,4 +552,151 @@ fn batch_returns_the_same_as_single_lookups() {
     let len = wire.len();
     history.records.cold.cache_record(seq, Bytes::new());
     assert_eq!(history.records().unverified_wire(seq, len), None);
+}
+
+/// Appends a put of `len` bytes as a revision of its own.
+fn put_value(history: &mut History, len: usize) -> Seq {
+    let (main, value) = (history.last_main().next(), vec![b'v'; len]);
+    let change = Change::Put { value: &value, created: main, version: 1, lease: LeaseId::NONE };
+    let key = b"/registry/secrets/shop/sh.helm.release.v1.web.v1";
+    let seq = history.append(&NewRecord { main, sub: 0, prev: None, key, change });
+    history.end_transaction();
+    seq
+}
+
+/// Completes all writes without storing their data. The history must not map its chunks.
+fn discard_writes(history: &mut History) {
+    while let Some((token, _)) = history.poll_disk() {
+        history.on_completed(token, Ok(Output::Done)).unwrap();
+    }
+}
+
+/// The small writes between the values count as overhead too.
+#[test]
+fn no_value_from_4_kib_on_takes_more_than_a_tenth_above_its_size() {
+    const CHECKPOINT_BYTES: usize = 128 << 10;
+    let steps = std::iter::successors(Some(4096), |len| Some(len * 5 / 4)).take_while(|len| *len < 3 << 19);
+    // Values around these sizes just fit in a chunk, or just miss it.
+    let edges = (1..=5).flat_map(|count| [200, 0].map(|less| SMALL.chunk_bytes / count - less));
+    for len in steps.chain(edges).chain([70_000, 100_000, 135_000, 3 << 19, 10 << 20]) {
+        for (has_small_writes, pauses) in [(false, false), (true, false), (false, true), (true, true)] {
+            let mut history = History::new(HistoryConfig { mapped_bytes: 0, ..SMALL });
+            let count = ((1 << 20) / len).max(3);
+            for n in 1..=count {
+                if has_small_writes {
+                    put_value(&mut history, 10);
+                }
+                put_value(&mut history, len);
+                if pauses && n % CHECKPOINT_BYTES.div_ceil(len) == 0 {
+                    history.begin_checkpoint();
+                } else if pauses {
+                    history.sync();
+                }
+                discard_writes(&mut history);
+            }
+            let factor = history.size() as f64 / (count * len) as f64;
+            assert!(
+                factor <= 1.1,
+                "{len} bytes take {factor} times their size ({has_small_writes}, {pauses})"
+            );
+        }
+    }
+}
+
+/// Each round crashes after more writes, and its replay packs them in another way than the lost process did.
+#[test]
+fn short_chunks_survive_crashes_and_their_headers_lead_from_one_to_the_next() {
+    const LENS: [usize; 7] = [135_000, 10, 300_000, 5_000, 70_000, 140_000, 200_000];
+    let len_of = |seq: Seq| LENS[seq.0 as usize % LENS.len()];
+    let write = |history: &mut History, files: &mut Files| {
+        let len = len_of(history.next_seq());
+        if put_value(history, len).0.is_multiple_of(3) {
+            history.sync();
+        }
+        drive(history, files);
+    };
+    let (mut history, mut files, mut rows) = (History::new(SMALL), Files::default(), Vec::new());
+    for round in 0..20 {
+        (0..=round % 4).for_each(|_| write(&mut history, &mut files));
+        if round % 3 == 1 {
+            // Reclaim finishes a chunk without beginning the next one.
+            history.finish_active();
+        }
+        let mark = history.begin_checkpoint();
+        rows.extend(history.take_finished().into_iter().map(|first| *history.chunk(first).unwrap()));
+        drive(&mut history, &mut files);
+        (0..round % 5).for_each(|_| write(&mut history, &mut files));
+        history = History::open(SMALL, rows.clone(), mark, Vec::new(), &mut files).unwrap();
+        history.remove_unreferenced_segments(&mut files).unwrap();
+    }
+    for seq in (1..history.next_seq().0).map(Seq) {
+        let read = |history: &History| Ok(history.records().record(seq)?.unwrap().fields().value.len());
+        assert_eq!(read_with_loads(&mut history, &mut files, read), len_of(seq));
+    }
+    let mut gaps = 0;
+    for (info, next) in rows.iter().zip(&rows[1..]) {
+        let bytes = &files.0[&info.file()][info.offset as usize..][..info.region as usize];
+        verify_chunk(info, bytes).unwrap();
+        let (reserved_bytes, ..) = chunk::parse_header(bytes).unwrap();
+        assert!(next.offset == 0 || next.offset == info.offset + reserved_bytes as u64, "{info:?} {next:?}");
+        gaps += usize::from(reserved_bytes > bytes.len());
+    }
+    assert!((1..=20).contains(&gaps), "{gaps} gaps, but each needs a checkpoint");
+}
+
+#[test]
+fn blocks_of_a_checkpoint_are_never_written_again() {
+    let (mut history, mut files) = (History::new(SMALL), Files::default());
+    let mut durable_end = (0, 0);
+    for n in 0..60 {
+        put_value(&mut history, [100, 3_000, 135_000, 100, 9_000][n % 5]);
+        let mark = (n % 7 == 0).then(|| history.begin_checkpoint());
+        if mark.is_none() {
+            history.sync();
+        }
+        while let Some((token, op)) = history.poll_disk() {
+            if let Op::Write { file: FileName::History(segment), offset, .. } = op {
+                assert!((segment, offset) >= durable_end, "{op} is below {durable_end:?}");
+            }
+            history.on_completed(token, files.run(op)).unwrap();
+        }
+        assert!(history.is_stable() && !history.has_unwritten_records());
+        durable_end = mark.map_or(durable_end, |mark| (mark.segment, mark.offset + u64::from(mark.written)));
+    }
+}
+
+#[test]
+fn short_chunk_counts_with_its_whole_buffer_which_is_then_reused() {
+    let config = HistoryConfig { cache_bytes: 4 * SMALL.chunk_bytes, mapped_bytes: 0, ..SMALL };
+    let mut history = History::new(config);
+    for _ in 0..11 {
+        put_value(&mut history, 135_000);
+    }
+    assert_eq!(history.unwritten_bytes(), 10 * config.chunk_bytes);
+    discard_writes(&mut history);
+    assert_eq!((history.unwritten_bytes(), cached_and_mapped(history.records()).0), (0, 4));
+    assert_eq!(history.buffer_pool.take().capacity(), config.chunk_bytes);
+}
+
+/// Stored chunks may have any amount of padding before their table.
+#[test]
+fn padded_chunk_shrinks_when_it_is_rewritten() {
+    let (mut history, mut files) = (History::new(SMALL), Files::default());
+    let first = put_value(&mut history, 135_000);
+    put_value(&mut history, 135_000);
+    drive(&mut history, &mut files);
+    let short = *history.chunk(first).unwrap();
+    let file = files.0.get_mut(&short.file()).unwrap();
+    let table = file.split_off(short.region as usize - RecordTable::tail_len(1));
+    file.resize(SMALL.chunk_bytes - table.len(), 0);
+    file.extend(table);
+    let padded = ChunkInfo { region: SMALL.chunk_bytes as u32, ..short };
+    let mark =
+        HistoryMark { last_seq: 1, last_main: 2, offset: padded.region.into(), ..HistoryMark::default() };
+    let mut history = History::open(SMALL, vec![padded], mark, Vec::new(), &mut files).unwrap();
+    let reader = read_with_loads(&mut history, &mut files, |history| history.chunk_reader(first));
+    let mut packed = PackedChunk::new(first, padded.first_main);
+    packed.push(&reader.record().unwrap().unwrap());
+    history.replace(first, first, packed);
+    assert_eq!(history.size(), u64::from(short.region));
 }

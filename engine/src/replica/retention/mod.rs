@@ -159,8 +159,7 @@ impl Retention {
                 self.finish(shared);
             } else if status.is_idle && store.history().has_unwritten_records() {
                 // With this second copy of the latest writes, an export survives damage to the WAL.
-                shared.store.history_mut().begin_checkpoint();
-                shared.publish()?;
+                shared.store.history_mut().sync();
             }
         }
         self.checkpointer.check_durability(shared.log.durable(), &shared.store);
