@@ -168,6 +168,12 @@ impl RequestError {
         self.error.server_message().is_some_and(|message| message.starts_with("etcdserver: "))
     }
 
+    /// Returns whether a read or a watch has failed because its revision has been compacted.
+    pub(crate) fn is_compacted(&self) -> bool {
+        matches!(self.error.cause(), client::Error::Compacted(_))
+            || self.error.server_message().is_some_and(|text| text.contains("has been compacted"))
+    }
+
     /// Returns whether the member `id` has said that it refuses calls at this endpoint.
     pub(crate) fn is_refusal_by(&self, id: u64) -> bool {
         self.refusal.as_ref().is_some_and(|report| report.member_id == format!("{id:x}"))

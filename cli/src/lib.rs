@@ -7,7 +7,7 @@
 //! | `kontiki undo` | Brings deleted or overwritten keys back, from the cluster's history, a backup or a snapshot. |
 //! | `kontiki status` | Shows the state of each member, and whether the cluster is healthy. |
 //! | `kontiki top` | Shows the busiest clients and key prefixes. |
-//! | `kontiki du` | Shows the number and size of the keys under each prefix. |
+//! | `kontiki du` | Shows the space that the keys and their old versions take under each prefix. |
 //! | `kontiki backup` | Backs up a running cluster, and restores it to a revision or a time. |
 //! | `kontiki recover` | Chooses the newest data of a cluster that is down, and restores it on every host. |
 //! | `kontiki utl` | Inspects, repairs or restores a data directory while no server is running on it. |
@@ -193,10 +193,11 @@ enum Command {
     #[command(verbatim_doc_comment, after_help = status::EXAMPLES)]
     Status(status::StatusArgs),
 
-    /// Show the number and size of the keys under each prefix.
+    /// Show the space that the keys and their old versions take under each prefix.
     ///
-    /// The command reads every key and value under PREFIX, in pages at one revision. It counts
-    /// only the current versions. The database is larger, because it also holds the history.
+    /// The command reads every key and value under PREFIX, and their history since the last
+    /// compaction. Reading the history would load etcd heavily, so there it estimates the old
+    /// versions from each key's size and the rise of its version.
     #[command(verbatim_doc_comment, after_help = du::EXAMPLES)]
     Du(du::DuArgs),
 

@@ -29,16 +29,12 @@ struct Call {
 }
 
 impl Watcher {
-    /// Prepares a watch. Nothing is sent until [`Watcher::next`] is called. `request.fragment` is ignored, so a
-    /// response always holds whole revisions, and [`Client::response_bytes_max`] must allow for that.
+    /// Prepares a watch. Nothing is sent until [`Watcher::next`] is called.
+    ///
+    /// Without `request.fragment`, a response holds whole revisions, and [`Client::response_bytes_max`] must allow for
+    /// that. With it, a watch that resumes after an error repeats the revision that it had delivered in part.
     pub fn new(client: Client, request: WatchCreateRequest) -> Watcher {
-        Watcher {
-            client,
-            request: WatchCreateRequest { fragment: false, ..request },
-            failures: 0,
-            call: None,
-            activity: Activity::new(),
-        }
+        Watcher { client, request, failures: 0, call: None, activity: Activity::new() }
     }
 
     /// Returns the record of when the watch last received something, on any of its connections.
@@ -116,7 +112,8 @@ async fn open(mut connection: Connection, request: WatchCreateRequest) -> Result
 /// notification, and in the confirmation of a watch that starts at the current revision.
 fn resume_revision(current: i64, response: &WatchResponse) -> i64 {
     let delivered = match response.events.last() {
-        Some(event) => event.kv.as_ref().map(|kv| kv.mod_revision),
+        // The next fragment may continue the last revision of this one.
+        Some(event) => event.kv.as_ref().map(|kv| kv.mod_revision.saturating_sub(response.fragment.into())),
         None if response.created && current != 0 => None,
         None => response.header.as_ref().map(|header| header.revision),
     };
@@ -141,6 +138,7 @@ mod tests {
         assert_eq!(resume_revision(0, &created), 91);
         assert_eq!(resume_revision(10, &created), 10);
         assert_eq!(resume_revision(10, &catching_up), 21);
+        assert_eq!(resume_revision(10, &WatchResponse { fragment: true, ..catching_up }), 20);
         assert_eq!(resume_revision(10, &progress), 91);
         assert_eq!(resume_revision(100, &progress), 100, "a member that lags must not move the watch back");
     }

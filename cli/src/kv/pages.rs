@@ -29,7 +29,12 @@ impl Pages {
     /// Connects to a member. The `limit` of `request` applies to all pages together.
     pub(crate) async fn open(client: Client, request: RangeRequest) -> Result<Pages, CommandError> {
         let client = Pages::limit_responses(client);
-        Ok(Pages { connection: cluster::connect(&client).await?, cursor: Cursor::new(request) })
+        Ok(Pages::on(cluster::connect(&client).await?, request))
+    }
+
+    /// Reads through `connection`, which should come from a client that [`Pages::limit_responses`] has returned.
+    pub(crate) fn on(connection: Connection, request: RangeRequest) -> Pages {
+        Pages { connection, cursor: Cursor::new(request) }
     }
 
     /// Reads each page at the revision that is current then, so that no compaction can interrupt the read.

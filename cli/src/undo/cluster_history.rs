@@ -107,7 +107,7 @@ impl<'a> Cluster<'a> {
     pub(super) async fn first_revision_from(&mut self, wanted: i64) -> Result<i64, UndoError> {
         match header_at(&mut self.connection, self.selection, wanted).await {
             Ok(_) => return Ok(wanted),
-            Err(failure) if is_compacted(&failure) => {}
+            Err(failure) if failure.is_compacted() => {}
             Err(failure) => return Err(failure.into()),
         }
         // Only the cancellation of a watch tells the revision of the compaction to a user without further permissions.
@@ -187,15 +187,11 @@ async fn header_at(
     Ok(response.header.unwrap_or_default())
 }
 
-/// Returns whether a read or a watch has failed because its revision has been compacted.
-fn is_compacted(failure: &RequestError) -> bool {
-    matches!(failure.error.cause(), client::Error::Compacted(_))
-        || failure.error.server_message().is_some_and(|text| text.contains("has been compacted"))
-}
-
 fn explain_compaction(error: UndoError) -> UndoError {
     match error {
-        UndoError::Cluster(CommandError::Request(failures)) if failures.iter().any(is_compacted) => {
+        UndoError::Cluster(CommandError::Request(failures))
+            if failures.iter().any(RequestError::is_compacted) =>
+        {
             UndoError::CompactedMeanwhile
         }
         error => error,

@@ -15,6 +15,7 @@ use super::{Outcome, Tools};
 test_against_each_server!(commands_print_their_results_as_text);
 test_against_each_server!(compacted_revision_gives_advice_and_exit_status_1);
 test_against_each_server!(large_range_is_read_in_pages);
+test_against_each_server!(du_counts_the_old_versions_since_the_last_compaction);
 test_against_each_server!(json_output_equals_that_of_etcdctl);
 
 #[test]
@@ -104,8 +105,8 @@ fn large_range_is_read_in_pages(tools: &Tools, binary: &Binary) -> Result<()> {
 
     let usage = shell.kontiki("du /p/ -w json")?.succeeds().json()?;
     let expected = json!([
-        { "prefix": "/p/0/", "direct": false, "keys": 210, "bytes": 210_000 },
-        { "prefix": "/p/1/", "direct": false, "keys": 90, "bytes": 90_000 },
+        { "prefix": "/p/0/", "direct": false, "keys": 210, "bytes": 210_000, "old_versions": 0, "old_bytes": 0 },
+        { "prefix": "/p/1/", "direct": false, "keys": 90, "bytes": 90_000, "old_versions": 0, "old_bytes": 0 },
     ]);
     assert_eq!(usage["prefixes"], expected);
 
@@ -113,6 +114,45 @@ fn large_range_is_read_in_pages(tools: &Tools, binary: &Binary) -> Result<()> {
     child.stdout.take().expect("standard output is piped").read_exact(&mut [0])?;
     let outcome = Outcome::new("get | head", child.wait_with_output()?).succeeds();
     outcome.require(|outcome| outcome.stderr.is_empty(), "end quietly");
+    Ok(())
+}
+
+/// All versions of a key have the same size here, so the estimate for etcd is exact too.
+fn du_counts_the_old_versions_since_the_last_compaction(tools: &Tools, binary: &Binary) -> Result<()> {
+    let server = Server::start(binary, &[])?;
+    let shell = tools.with(format!("--endpoints {}", server.client()));
+    let mut client = Client::open(server.client())?;
+    let mut write = |key: String, bytes: usize| {
+        let value = vec![b'v'; bytes - key.len()];
+        expect_ok(client.txn(&txn([], [op(put(key, value))], []))).map(drop)
+    };
+    for n in 0..5 {
+        write(format!("/gone/{n}"), 1_000_000)?;
+        write("/loop/k".into(), 1000)?;
+        write(format!("/quiet/{n}"), 1000)?;
+    }
+    let first_row =
+        || anyhow::Ok(shell.kontiki("du /loop/ -w json")?.succeeds().json()?["prefixes"][0].clone());
+    assert_eq!(first_row()?["old_versions"], 4);
+    shell.etcdctl("compaction 16")?;
+    assert_eq!(first_row()?["old_versions"], 0);
+    (0..9).try_for_each(|_| write("/loop/k".into(), 1000))?;
+    // The events of this one revision arrive in several fragments.
+    shell.kontiki("del /gone/ --prefix")?.succeeds();
+
+    let usage = shell.kontiki("du -w json")?.succeeds().json()?;
+    let expected = json!([
+        { "prefix": "/gone/", "direct": false, "keys": 0, "bytes": 0, "old_versions": 10, "old_bytes": 5_000_035 },
+        { "prefix": "/loop/", "direct": false, "keys": 1, "bytes": 1000, "old_versions": 9, "old_bytes": 9000 },
+        { "prefix": "/quiet/", "direct": false, "keys": 5, "bytes": 5000, "old_versions": 0, "old_bytes": 0 },
+    ]);
+    assert_eq!((&usage["prefixes"], &usage["history"]["since_revision"]), (&expected, &json!(16)));
+    assert_eq!(usage["history"]["estimated"], !binary.is_kontiki()?);
+    let current = shell.kontiki("du --no-history -w json")?.succeeds().json()?;
+    assert_eq!(
+        current["prefixes"][0],
+        json!({ "prefix": "/quiet/", "direct": false, "keys": 5, "bytes": 5000 })
+    );
     Ok(())
 }
 
