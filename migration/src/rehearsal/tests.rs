@@ -343,11 +343,10 @@ fn store_that_fills_the_quota_is_refused_as_predicted() {
     }
 }
 
-/// The entries fail, so they make the WAL long and leave the database small.
+/// The puts name a lease that does not exist, so they make the WAL long and leave the database small.
 #[test]
 fn store_that_is_far_behind_is_used_only_after_another_run() {
-    let put = request(4, &message(&[], &[(1, b"k"), (2, &[b'v'; 100_000])]));
-    let failing_put = [put, message(&[], &[(4, &message(&[(3, 77)], &[]))])].concat();
+    let failing_put = request(4, &message(&[(3, 77)], &[(1, b"k"), (2, &[b'v'; 100_000])]));
     let dir = EtcdDir::prepared();
     let grow_to = |last: u64| {
         let log = (6..=last).fold(log(5, "v"), |log, index| log.entry(index, 2, 0, &failing_put));
