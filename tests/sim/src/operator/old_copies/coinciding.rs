@@ -21,6 +21,11 @@ use super::{Fate, Site, fate_of_stopped, hash_of, replica, run_for, wait_for_lea
 const COMPARISON_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn run_in(site: &mut Site) -> Result<Vec<Fate>, String> {
+    if !site.rng.one_in(4) {
+        // A snapshot would replace the store of a late member before it is compared.
+        site.config.raft.kept_entries_max = 10_000;
+        site.config.catch_up_wal_bytes = u64::MAX;
+    }
     site.require_convergence(None)?;
     site.serve()?;
     let hosts = site.shuffled_members();
