@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use engine::error::ApiError;
 use engine::replica::CheckSchedule;
 use engine::replica::Config;
 use engine::types::{Member, MemberId};
@@ -112,16 +113,28 @@ fn compaction_during_a_corruption_check_raises_no_alarm() {
     assert_eq!(alarms(&cluster), []);
 }
 
+/// Runs the initial check of the third member. It reaches only the leader, because a majority would make it stop.
+fn initial_check_of_third(cluster: &mut TestCluster) -> Poll<Result<(), ApiError>> {
+    cluster.broken_link = Some([IDS[1], IDS[2]].map(MemberId));
+    let Node { dispatcher, replica, now, .. } = &mut cluster.nodes[2];
+    let mut call = dispatcher.check_for_corruption(*now, replica);
+    cluster.run_for(Duration::from_secs(5));
+    Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop()))
+}
+
 #[test]
 fn initial_check_detects_one_differing_byte() {
     let (mut cluster, _) = with_a_flipped_byte(CheckSchedule::default());
-    // With a majority, the member would stop by itself.
-    cluster.broken_link = Some([IDS[1], IDS[2]].map(MemberId));
-    let initial_check = |cluster: &mut TestCluster, node: usize| {
-        let Node { dispatcher, replica, now, .. } = &mut cluster.nodes[node];
-        let mut call = dispatcher.check_for_corruption(*now, replica);
-        cluster.run_for(Duration::from_secs(5));
-        Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop()))
-    };
-    assert_eq!(initial_check(&mut cluster, 2), Poll::Ready(Err(engine::error::ApiError::Corrupt)));
+    assert_eq!(initial_check_of_third(&mut cluster), Poll::Ready(Err(ApiError::Corrupt)));
+}
+
+#[test]
+fn initial_check_covers_the_writes_that_are_only_in_the_wal() {
+    for (value, expected) in [("value", Ok(())), ("valuf", Err(ApiError::Corrupt))] {
+        let (mut cluster, _) = cluster_with("value", CheckSchedule::default());
+        cluster.nodes[2] = cluster_with(value, CheckSchedule::default()).0.nodes.remove(2);
+        cluster.nodes[2].reopen_with_one_client();
+        assert_eq!(cluster.nodes[2].replica.view().revision.0, 1);
+        assert_eq!(initial_check_of_third(&mut cluster), Poll::Ready(expected), "{value}");
+    }
 }
