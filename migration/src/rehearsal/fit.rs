@@ -23,8 +23,8 @@ use crate::quota::QuotaUsage;
 const BACKLOG_BYTES_MIN: u64 = 8 << 20;
 const BACKLOG_BYTES_MAX: u64 = 4 * OLDER_BYTES_MAX;
 
-/// The percentage of the quota at which a store is refused although a full import would fit. Reclaim leaves up to an
-/// eighth of a history obsolete, in every member, so a store that a full import brings to 85 % soon fills 97 %.
+/// The percentage of the quota at which a store is refused although a full import would fit. Even thorough reclaim
+/// leaves some obsolete versions, so a store that a full import brings to 85 % fills about 93 %.
 const TOTAL_PERCENT_MAX: u64 = 98;
 
 /// The limit on the part of etcd's WAL that the switch reads for a prepared store, from the record's start to the last entry

@@ -30,6 +30,10 @@ use crate::etcd::entry::{ApplyLimits, Effect};
 use crate::etcd::member::EtcdMember;
 use crate::etcd::segments::OnIo;
 use crate::etcd::wal::{EtcdEntry, EtcdLog};
+use crate::quota::QuotaUsage;
+
+/// The percentage of the quota from which on the obsolete eighth that reclaim usually leaves is too much.
+const THOROUGH_RECLAIM_PERCENT: u64 = 85;
 
 /// The files of the store, on which each operation passes through an [`OnIo`].
 struct PacedDisk<'a> {
@@ -138,7 +142,14 @@ impl<'a> PreparedStore<'a> {
             let found = ambiguity::find_in_store(self.follower.replica(), entries, &stored.version());
             self.ambiguous = found.map(|(index, reason)| (index, reason.to_string()));
         }
+        self.adapt_reclaim();
         self.follower.apply(&mut self.disk, &Instant::now, entries).map_err(unusable)
+    }
+
+    /// Makes reclaim thorough while the store is nearly too large for the switch.
+    fn adapt_reclaim(&mut self) {
+        let usage = QuotaUsage { store_bytes: self.size().total_bytes, quota_bytes: self.limits.quota_bytes };
+        self.follower.set_thorough_reclaim(usage.percent() >= THOROUGH_RECLAIM_PERCENT);
     }
 
     /// See [`PassiveFollower::maintain`].
@@ -148,6 +159,7 @@ impl<'a> PreparedStore<'a> {
 
     /// See [`PassiveFollower::reclaim`].
     pub(super) fn reclaim(&mut self) -> Result<(), Unfit> {
+        self.adapt_reclaim();
         self.follower.reclaim(&mut self.disk, &Instant::now).map_err(unusable)
     }
 

@@ -16,6 +16,8 @@ pub(crate) enum ReclaimMode {
     Lazy,
     /// Obsolete records may take an eighth of the history.
     Eager,
+    /// Obsolete records may take a sixteenth of the history, which costs about twice the copying.
+    Thorough,
     /// The disk is nearly full. Reclaim empties one segment file at a time, starting with the one that needs
     /// the least copying, so that space is freed as early as possible.
     LowSpace,
@@ -25,7 +27,11 @@ impl ReclaimMode {
     /// Returns how many bytes of a history of `history_bytes` may stay obsolete. Above that, further chunks
     /// are rewritten.
     pub(crate) fn obsolete_bytes_max(self, history_bytes: u64) -> u64 {
-        history_bytes / if self == ReclaimMode::Lazy { 2 } else { 8 }
+        match self {
+            ReclaimMode::Lazy => history_bytes / 2,
+            ReclaimMode::Eager | ReclaimMode::LowSpace => history_bytes / 8,
+            ReclaimMode::Thorough => history_bytes / 16,
+        }
     }
 
     /// Returns the live bytes up to which a chunk of `chunk_bytes` is rewritten in any case.

@@ -207,7 +207,10 @@ impl Reclaim {
     /// Returns whether a selection is known to find no chunk. The lazy mode selects no chunk that the eager
     /// mode leaves.
     fn has_nothing_to_rewrite(&self) -> bool {
-        self.exhausted_in.is_some_and(|mode| mode == self.mode || mode == ReclaimMode::Eager)
+        self.exhausted_in.is_some_and(|mode| match self.mode {
+            ReclaimMode::Thorough => mode == ReclaimMode::Thorough,
+            _ => mode == self.mode || mode == ReclaimMode::Eager,
+        })
     }
 
     /// Creates the state machine from the state that a checkpoint stored.

@@ -52,7 +52,7 @@ impl PartWriter {
             _ if self.is_paused => false,
             ReclaimMode::Eager => true,
             ReclaimMode::Lazy => chunk.is_old || chunk.info.last_main <= watermark,
-            ReclaimMode::LowSpace => false,
+            ReclaimMode::Thorough | ReclaimMode::LowSpace => false,
         })
     }
 

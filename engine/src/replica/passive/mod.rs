@@ -217,6 +217,11 @@ impl PassiveFollower {
         self.run_until(disk, clock, |replica| replica.store().is_reclaimed(compacted))
     }
 
+    /// Sets whether reclaim leaves a sixteenth of the history obsolete instead of an eighth, for about twice the copying.
+    pub fn set_thorough_reclaim(&mut self, is_thorough: bool) {
+        self.replica.retention_mut().set_thorough_reclaim(is_thorough);
+    }
+
     /// Verifies the checksums of the whole store, with a pass of the scrub that does not wait for its timers. `on_progress`
     /// is called with the part that is done, from 0 to 1000.
     ///

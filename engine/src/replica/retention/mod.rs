@@ -319,6 +319,13 @@ impl RetentionHandle<'_> {
         self.retention.report_backlog(self.shared);
     }
 
+    /// Sets whether reclaim accepts more copying in order to leave fewer obsolete records.
+    pub(super) fn set_thorough_reclaim(&mut self, is_thorough: bool) {
+        self.shared.needs_iteration = true;
+        self.retention.reclaim.set_thorough(is_thorough, &mut self.shared.store);
+        self.retention.report_backlog(self.shared);
+    }
+
     /// Starts a [purge](crate::mvcc::Purge) of all records that the compaction at `revision` has made obsolete. It runs
     /// in the background, goes on after a restart, and ends with [`Notice::PurgeCompleted`].
     pub fn request_purge(&mut self, revision: Revision) {

@@ -92,6 +92,8 @@ pub(super) struct ReclaimTask {
     urgent_compaction: Option<Revision>,
     /// Whether reclaim must stay eager until it has finished with `urgent_compaction`.
     is_awaited: bool,
+    /// Whether the driver has asked for [`ReclaimMode::Thorough`].
+    is_thorough: bool,
     /// Whether the database was half full or the disk was nearly full at the last poll.
     is_short_of_space: bool,
     /// Whether reclaim waits for a load after a cache miss.
@@ -142,6 +144,15 @@ impl ReclaimTask {
             let was_done = store.reclaim_state().is_done(revision);
             store.set_reclaim_mode(ReclaimMode::Eager);
             self.unfinished |= was_done && !store.reclaim_state().is_done(revision);
+        }
+    }
+
+    /// Selects [`ReclaimMode::Thorough`] or leaves it. It begins at once, so that reclaim does not count as done.
+    pub(super) fn set_thorough(&mut self, is_thorough: bool, store: &mut WritableStore) {
+        self.is_thorough = is_thorough;
+        if is_thorough && store.reclaim_state().mode() != ReclaimMode::LowSpace {
+            store.set_reclaim_mode(ReclaimMode::Thorough);
+            self.unfinished |= store.awaits_reclaim();
         }
     }
 
@@ -279,6 +290,8 @@ impl ReclaimTask {
         store.pause_hash_parts(input.is_nearly_full);
         store.set_reclaim_mode(if input.is_space_scarce {
             ReclaimMode::LowSpace
+        } else if self.is_thorough {
+            ReclaimMode::Thorough
         } else if self.is_awaited || input.is_idle || input.is_half_full {
             ReclaimMode::Eager
         } else {

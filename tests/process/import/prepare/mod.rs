@@ -344,8 +344,9 @@ fn preparation_changes_and_locks_no_file_of_etcd_and_connects_only_to_its_member
     let (own, other): (Vec<_>, Vec<_>) = calls.partition(|line| line.contains("/member/prepared"));
     assert!(own.iter().any(|line| line.contains("flock(")) && other.is_empty(), "{own:#?} {other:#?}");
     let port = format!("htons({})", voter.address().port());
+    // Reading the flags looks up the default route with a UDP socket, which sends nothing and does not wait.
     assert!(
-        trace.lines().filter(|line| line.contains("connect(")).all(|line| line.contains(&port)),
+        trace.lines().filter(|line| line.contains("EINPROGRESS")).all(|line| line.contains(&port)),
         "{trace}"
     );
     Ok(())
