@@ -23,6 +23,8 @@ pub(crate) struct TestCluster {
     pub broken_link: Option<[MemberId; 2]>,
     /// The lease whose forwarded renewals are held back in `held_messages`.
     pub delayed_lease: Option<LeaseId>,
+    /// The number of Raft snapshots that members have installed.
+    pub installed_snapshots: usize,
     held_messages: Vec<PeerMessage>,
 }
 
@@ -35,6 +37,7 @@ impl TestCluster {
             muted_member: None,
             broken_link: None,
             delayed_lease: None,
+            installed_snapshots: 0,
             held_messages: Vec::new(),
         }
     }
@@ -73,7 +76,10 @@ impl TestCluster {
     /// Runs each member until it is idle, and then delivers the messages. Returns `false` if there were none.
     pub(crate) fn run_round(&mut self) -> bool {
         self.nodes.iter_mut().for_each(Node::run_until_idle);
-        self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
+        for node in self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()) {
+            node.install_snapshot();
+            self.installed_snapshots += 1;
+        }
         self.held_messages.extend(self.nodes.iter_mut().flat_map(|node| node.sent_messages.drain(..)));
         self.held_messages.retain(|message| message.is_urgent() || Some(message.from()) != self.muted_member);
         let passing = self.held_messages.extract_if(.., |message| match message {

@@ -18,6 +18,7 @@ mod costly_requests;
 mod defragment;
 mod dispute;
 mod fairness;
+mod fillers;
 mod forward;
 mod frames;
 mod frontend;

@@ -191,8 +191,16 @@ impl Node {
         Node::open(self.disk, 1 << 41, self.now, change)
     }
 
-    /// Reopens the member from its disk without a graceful stop, as the server does after receiving a Raft
-    /// snapshot. All clients are disconnected.
+    /// Reopens the member as the server does after receiving a Raft snapshot, except that all clients are disconnected.
+    pub(crate) fn install_snapshot(&mut self) {
+        let (disk, config) = (std::mem::take(&mut self.disk), self.config.clone());
+        let mut node = Node::open_without_running(disk, 1 << 42, self.now, |to| *to = config);
+        node.replica.inherit(self.now, &mut self.replica);
+        *self = node;
+        self.run_until_idle();
+    }
+
+    /// Reopens the member from its disk without a graceful stop. All clients are disconnected.
     pub(crate) fn reopen(&mut self) {
         let (disk, config) = (std::mem::take(&mut self.disk), self.config.clone());
         *self = Node::open(disk, 1 << 42, self.now, |to| *to = config);

@@ -102,33 +102,57 @@ impl PrefixGrowth {
 }
 
 /// The growth of the prefixes that have grown most.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct GrowthTable {
-    is_counting: bool,
+    /// The bytes that may still be put before counting begins. The put that takes the last of them is counted.
+    headroom_bytes: u64,
     /// The growth by [`Prefix::name`].
     prefixes: BTreeMap<Box<[u8]>, PrefixGrowth>,
     /// The newest compaction whose versions have been forgotten.
     expired: Revision,
     /// Whether the table differs from its row in the index.
     is_unsaved: bool,
+    /// Whether the table has growth that neither a checkpoint nor a replay of the WAL would bring back.
+    is_inherited: bool,
+}
+
+impl Default for GrowthTable {
+    /// Returns an empty table that does not count.
+    fn default() -> GrowthTable {
+        GrowthTable {
+            headroom_bytes: u64::MAX,
+            prefixes: BTreeMap::new(),
+            expired: Revision::default(),
+            is_unsaved: false,
+            is_inherited: false,
+        }
+    }
 }
 
 impl GrowthTable {
-    /// Starts or stops counting. Stopping forgets all growth.
+    /// Sets the distance of the store from the size at which counting begins. Unless it is 0, all growth is forgotten.
+    ///
+    /// The table needs the distance because one large write, or one batch, can take a store from there past its quota.
     #[inline]
-    pub(crate) fn set_counting(&mut self, is_counting: bool) {
-        self.is_counting = is_counting;
-        if !is_counting && !self.prefixes.is_empty() {
+    pub(crate) fn set_headroom(&mut self, bytes: u64) {
+        self.headroom_bytes = bytes;
+        if !self.is_counting() && !self.prefixes.is_empty() {
             self.prefixes.clear();
             self.is_unsaved = true;
         }
+    }
+
+    #[inline]
+    fn is_counting(&self) -> bool {
+        self.headroom_bytes == 0
     }
 
     /// Counts a put of `key` at `revision`. The lengths are those of the encoded versions, and `old_len` is `None` if
     /// the key did not exist.
     #[inline]
     pub(super) fn on_put(&mut self, revision: Revision, key: &[u8], old_len: Option<u32>, new_len: u32) {
-        if self.is_counting {
+        self.headroom_bytes = self.headroom_bytes.saturating_sub(version_bytes(new_len));
+        if self.is_counting() {
             self.update(Prefix::of(key), |growth| match old_len {
                 Some(old_len) => growth.overwrite(revision, version_bytes(old_len), version_bytes(new_len)),
                 None => growth.create(key_bytes(key, new_len)),
@@ -139,20 +163,20 @@ impl GrowthTable {
     /// Counts the deletion of `key` at `revision`. `old_len` is the length of its encoded version.
     #[inline]
     pub(super) fn on_delete(&mut self, revision: Revision, key: &[u8], old_len: u32) {
-        if self.is_counting {
+        if self.is_counting() {
             self.update(Prefix::of(key), |growth| growth.delete(revision, key_bytes(key, old_len)));
         }
     }
 
     pub(super) fn on_lease_granted(&mut self) {
-        if self.is_counting {
+        if self.is_counting() {
             self.update(Prefix::Leases, |growth| growth.create(INDEX_ENTRY_BYTES));
         }
     }
 
     /// Counts the removal of a lease, which frees its space without a compaction.
     pub(super) fn on_lease_removed(&mut self) {
-        if self.is_counting {
+        if self.is_counting() {
             self.update(Prefix::Leases, |growth| _ = growth.take_live(INDEX_ENTRY_BYTES));
         }
     }
@@ -206,11 +230,19 @@ impl GrowthTable {
     /// Takes over the growth of the store that a Raft snapshot has replaced.
     pub(crate) fn inherit(&mut self, old: &mut GrowthTable) {
         self.prefixes = std::mem::take(&mut old.prefixes);
-        self.is_unsaved |= !self.prefixes.is_empty();
+        self.is_inherited = !self.prefixes.is_empty();
+        self.is_unsaved |= self.is_inherited;
+    }
+
+    /// Returns whether a checkpoint is due, because a restart would lose the growth that the table has inherited.
+    #[inline]
+    pub(crate) fn needs_checkpoint(&self) -> bool {
+        self.is_inherited
     }
 }
 
 /// Returns the bytes that a version takes whose encoding has `len` bytes.
+#[inline]
 fn version_bytes(len: u32) -> u64 {
     VERSION_OVERHEAD_BYTES + u64::from(len)
 }

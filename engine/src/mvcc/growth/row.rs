@@ -40,6 +40,7 @@ impl GrowthTable {
             index.put_row(Table::Misc, ROW, &self.encode())?;
         }
         self.is_unsaved = false;
+        self.is_inherited = false;
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use super::*;
 const KEY: &[u8] = b"/registry/pods/shop/web";
 
 fn counting() -> GrowthTable {
-    GrowthTable { is_counting: true, ..GrowthTable::default() }
+    GrowthTable { headroom_bytes: 0, ..GrowthTable::default() }
 }
 
 /// Returns the growth of the prefix of [`KEY`] by creations and by overwrites.
@@ -73,9 +73,19 @@ fn filler_keeps_its_growth_among_more_prefixes_than_the_table_holds() {
 fn table_is_empty_unless_it_counts() {
     let mut table = counting();
     table.on_put(Revision(2), KEY, None, 100);
-    table.set_counting(false);
+    table.set_headroom(1000);
     table.on_put(Revision(3), KEY, None, 100);
     assert_eq!(table.iter().count(), 0);
+}
+
+#[test]
+fn counting_begins_with_the_put_that_takes_the_last_of_the_headroom() {
+    let mut table = GrowthTable::default();
+    table.set_headroom(1000);
+    for len in [600, 601, 1] {
+        table.on_put(Revision(2), KEY, None, len);
+    }
+    assert_eq!(growth(&table), [key_bytes(KEY, 601) + key_bytes(KEY, 1), 0]);
 }
 
 #[test]

@@ -116,6 +116,9 @@ pub(crate) struct CheckpointStatus {
     /// Whether a checkpoint is needed to free disk space, even if no entry has been applied since the last
     /// one.
     pub frees_space: bool,
+    /// Whether the growth of prefixes has been taken over from the store that a Raft snapshot replaced, and is in no
+    /// checkpoint.
+    pub has_inherited_growth: bool,
     /// Whether all hash parts have been written, but some are in no checkpoint.
     pub has_new_hash_parts: bool,
     /// Whether the disk is nearly full, so that even a little WAL is worth releasing.
@@ -198,7 +201,7 @@ impl Checkpointer {
     pub(crate) fn is_due(&self, status: &CheckpointStatus) -> bool {
         // Reclaim modifies pages even if no entry is applied.
         let is_too_dirty = status.totals.dirty_bytes >= self.dirty_threshold;
-        if status.frees_space || is_too_dirty {
+        if status.frees_space || status.has_inherited_growth || is_too_dirty {
             return true;
         }
         if status.published == self.durable {

@@ -143,6 +143,7 @@ impl Retention {
                 is_drained: shared.is_stopping && !has_pending_writes && !shared.applies.has_work(),
                 frees_space: space.needs_checkpoint()
                     || reclaim::needs_checkpoint(is_reclaim_done, space.is_scarce(), store),
+                has_inherited_growth: store.growth().needs_checkpoint(),
                 has_new_hash_parts: is_reclaim_done && reclaim.has_parts_to_save(store.history()),
                 is_space_scarce: space.is_scarce(),
             };

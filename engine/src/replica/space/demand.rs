@@ -36,22 +36,23 @@ impl Demand {
         store: &WritableStore,
     ) -> Result<Demand, CacheMiss> {
         let room = quota.room_bytes(store.db_size());
-        let alone = quota.needed_room_bytes(cost_bytes, 0);
-        let mut demand = Demand { cost_bytes, room_bytes: alone, alarm_room_bytes: alone };
-        let needed = |prefix, kind| quota.needed_room_bytes(cost_bytes, store.growth().bytes(prefix, kind));
+        let needed = |growth_bytes| quota.needed_room_bytes(cost_bytes, growth_bytes);
+        // These are the largest growth among the named prefixes of the write, and that of its keys without a prefix.
+        let (mut named_bytes, mut unnamed_bytes) = (0, None);
         if let Write::LeaseGrant(_) = write {
-            demand.room_bytes = needed(Prefix::Leases, WriteKind::Creation);
+            named_bytes = store.growth().bytes(Prefix::Leases, WriteKind::Creation);
         }
         let mut add_put = |key| {
             let prefix = Prefix::of(key);
-            let [to_create, to_overwrite] =
-                [WriteKind::Creation, WriteKind::Overwrite].map(|kind| needed(prefix, kind));
+            let [created, overwritten] =
+                [WriteKind::Creation, WriteKind::Overwrite].map(|kind| store.growth().bytes(prefix, kind));
             // Most writes are admitted either way, and need no lookup.
-            let is_overwrite = to_create.max(to_overwrite) > room && store.view().get(key)?.is_some();
-            let room_bytes = if is_overwrite { to_overwrite } else { to_create };
-            demand.room_bytes = demand.room_bytes.max(room_bytes);
+            let is_overwrite = needed(created.max(overwritten)) > room && store.view().get(key)?.is_some();
+            let growth_bytes = if is_overwrite { overwritten } else { created };
             if prefix == Prefix::Missing {
-                demand.alarm_room_bytes = demand.alarm_room_bytes.max(room_bytes);
+                unnamed_bytes = unnamed_bytes.max(Some(growth_bytes));
+            } else {
+                named_bytes = named_bytes.max(growth_bytes);
             }
             Ok(())
         };
@@ -60,7 +61,14 @@ impl Demand {
             Write::Txn(txn) => for_each_put(txn, &mut add_put)?,
             _ => {}
         }
-        Ok(demand)
+        let unnamed_room_bytes = unnamed_bytes.map_or(0, needed);
+        // A filler must not stop the others merely because its writes are large compared with the room that is left.
+        let named_alarm_bytes = if quota.is_large_growth(named_bytes) { 1 } else { needed(0) };
+        Ok(Demand {
+            cost_bytes,
+            room_bytes: needed(named_bytes).max(unnamed_room_bytes),
+            alarm_room_bytes: named_alarm_bytes.max(unnamed_room_bytes),
+        })
     }
 }
 

@@ -5,7 +5,7 @@
 //!
 //! | The alarm is | when |
 //! |---|---|
-//! | raised | a write of this member's client does not fit in the quota's reserve, or is a filler without a prefix, |
+//! | raised | a write of this member's client finds the quota's reserve used up, or is a filler without a prefix, |
 //! | raised | writes of other members have done the same to this member's database, or |
 //! | raised | full disks leave the cluster without a quorum that can write; see `monitor`. |
 //! | disarmed | by an operator, or, if that is configured, when the database and most disks have room again. |
@@ -228,8 +228,8 @@ impl Space {
     /// Counts the growth of prefixes while the database is near its quota, and subtracts what reclaim has freed.
     #[inline]
     fn update_growth(&mut self, shared: &mut SharedState) {
-        let is_near = self.quota.is_near(shared.store.db_size());
-        shared.store.growth_mut().set_counting(is_near);
+        let headroom_bytes = self.quota.headroom_bytes(shared.store.db_size());
+        shared.store.growth_mut().set_headroom(headroom_bytes);
         let compacted = shared.store.published_state().compacted;
         // If a compaction itself ended the growth, a filler would take half of the room while reclaim is still working.
         if shared.store.growth().awaits_expiry(compacted) && !shared.store.awaits_reclaim() {

@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 /// The reserve is this fraction of the quota.
 const RESERVE_DIVISOR: u64 = 5;
 
+/// Growth is large from this fraction of the reserve on. The fourth filler in a row takes about that much.
+const LARGE_GROWTH_DIVISOR: u64 = 8;
+
 /// Returns the size that a database may reach with a quota of `quota_bytes`, which includes the quota's reserve.
 pub fn reserve_end_bytes(quota_bytes: u64) -> u64 {
     quota_bytes.saturating_add(quota_bytes / RESERVE_DIVISOR)
@@ -73,10 +76,15 @@ impl StorageQuota {
         cost_bytes + (growth_bytes + cost_bytes).min(self.reserve_bytes)
     }
 
-    /// Returns whether a database of `size` bytes is so close to the quota that the growth of prefixes is counted.
+    /// Returns the bytes by which a database of `size` bytes may grow before the growth of prefixes is counted.
     #[inline]
-    pub(super) fn is_near(&self, size: u64) -> bool {
-        self.is_reached(size + self.reserve_bytes)
+    pub(super) fn headroom_bytes(&self, size: u64) -> u64 {
+        self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(size + self.reserve_bytes))
+    }
+
+    /// Returns whether a prefix that has grown by `growth_bytes` has had a large part in filling the database.
+    pub(super) fn is_large_growth(&self, growth_bytes: u64) -> bool {
+        growth_bytes >= self.reserve_bytes / LARGE_GROWTH_DIVISOR
     }
 
     /// Records that a database of `size` bytes calls for the alarm. There is no room even for small writes until the database

@@ -442,3 +442,32 @@ fn filler_through_another_member_raises_the_alarm_only_if_it_has_no_prefix() {
         member.assert_proposes(&expected);
     }
 }
+
+#[test]
+fn write_of_a_filler_that_is_larger_than_the_room_raises_no_alarm() {
+    let now = Clock::new().at(0);
+    let mut member = Member::with_quota(now);
+    let key = member.fill(now, |number| format!("/reports/{number}"));
+    member.reclaim();
+    let value = vec![7; QUOTA_BYTES as usize / 4];
+    member.wait_for_room(now, &Write::Put(Put { value: &value, ..put_of(&key) }));
+    assert_eq!(member.advance_past_read_index(now), [Err(ApiError::NoSpace)]);
+    member.assert_proposes(&[]);
+    assert!(member.admits(now, "/quiet/key"));
+}
+
+#[test]
+fn one_write_without_a_prefix_through_another_member_can_fill_the_store() {
+    let now = Clock::new().at(0);
+    let mut member = Member::with_quota(now);
+    assert_eq!(member.advance(now, false), []);
+    let value = vec![7; QUOTA_BYTES as usize];
+    member.shared.store.put(&Put { value: &value, ..put_of("key") }).unwrap();
+    member.shared.store.end_transaction();
+    member.shared.store.publish().unwrap();
+    member.reclaim();
+    assert!((100..120).contains(&member.percent_of_quota()), "{}", member.percent_of_quota());
+    member.space.on_unchecked_growth(&member.shared.store);
+    assert_eq!(member.advance_past_read_index(now), []);
+    member.assert_proposes(&[alarm(Activate, 1, AlarmKind::NoSpace)]);
+}
