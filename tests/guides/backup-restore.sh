@@ -91,7 +91,7 @@ echo '--- The deleted keys do not fit a second time, and the cluster has raised 
 large=$(head -c 700000 /dev/urandom | base64 -w 0)
 write_keys "$large"
 etcdctl del /app/ --prefix
-while etcdctl put /filler <<<"$large" &>/dev/null; do :; done
+while etcdctl put filler <<<"$large" &>/dev/null; do :; done
 eventually bash -c 'etcdctl alarm list | grep NOSPACE'
 eventually backup_is_current
 undo_fails_with 'These commands save the history first'

@@ -94,33 +94,34 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 /// Cases for servers with a 1 MB quota. The servers measure their size differently, so they accept different
-/// numbers of writes, and later revisions cannot be compared.
+/// numbers of writes, and later revisions cannot be compared. The keys have no slash, because Kontiki raises no
+/// alarm for a prefix that fills the store.
 pub(super) const QUOTA: &[Case] = &[Case {
     rows: &["kv/9/over-quota", "kv/9/life-cycle", "kv/9/delete-when-full", "errors/9/quota-before-shape"],
     run: |p| {
         p.succeeds(get("x"));
-        p.wait_until(put("quota/fill", vec![b'v'; 20_000]), |outcome| {
+        p.wait_until(put("quota-fill", vec![b'v'; 20_000]), |outcome| {
             outcome.is_error(RESOURCE_EXHAUSTED, FULL)
         });
-        p.fails(put("quota/more", "1"), RESOURCE_EXHAUSTED, FULL);
+        p.fails(put("quota-more", "1"), RESOURCE_EXHAUSTED, FULL);
         // The quota check precedes validation, but only if even an empty put exceeds the quota. The large put
         // may have been rejected just below the quota, so fill the remaining space with small values.
         p.retry("fill the remaining space", |send| {
             let is_full = send(put("", "").into()).is_error(RESOURCE_EXHAUSTED, FULL);
             if !is_full {
                 send(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace).into());
-                send(put("quota/fill", vec![b'v'; 200]).into());
+                send(put("quota-fill", vec![b'v'; 200]).into());
             }
             is_full
         });
         p.fails(put("", ""), RESOURCE_EXHAUSTED, FULL);
-        p.fails(txn([], [op(put("quota/more", "1"))], []), RESOURCE_EXHAUSTED, FULL);
+        p.fails(txn([], [op(put("quota-more", "1"))], []), RESOURCE_EXHAUSTED, FULL);
         p.succeeds_uncompared(alarm(AlarmAction::Get, 0, AlarmType::None));
-        p.succeeds_uncompared(get("quota/fill"));
+        p.succeeds_uncompared(get("quota-fill"));
         p.succeeds_uncompared(del_range("\0", "\0"));
-        p.fails(PutRequest { prev_kv: true, ..put("quota/more", "1") }, RESOURCE_EXHAUSTED, FULL);
+        p.fails(PutRequest { prev_kv: true, ..put("quota-more", "1") }, RESOURCE_EXHAUSTED, FULL);
         p.succeeds_uncompared(compact(2));
-        p.fails(put("quota/more", "1"), RESOURCE_EXHAUSTED, FULL);
+        p.fails(put("quota-more", "1"), RESOURCE_EXHAUSTED, FULL);
         p.succeeds_uncompared(alarm(AlarmAction::Deactivate, OWN_ID, AlarmType::Nospace));
         p.succeeds_uncompared(alarm(AlarmAction::Get, 0, AlarmType::None));
     },

@@ -255,7 +255,7 @@ pub(super) const QUOTA: &[Case] = &[Case {
     run: |p| {
         p.succeeds(grant(1, 1000));
         p.wait_until(
-            put("quota/fill", vec![b'v'; 20_000]),
+            put("quota-fill", vec![b'v'; 20_000]),
             |outcome| matches!(outcome, Outcome::Error(status) if status.code == RESOURCE_EXHAUSTED),
         );
         p.fails(grant(2, 100), RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded");
