@@ -35,6 +35,7 @@
 //! - [`operator`] restores, imports and wipes members. It has its own event loop and checks.
 //!   [`operator::old_copies`] puts a majority back to old copies of its disks.
 //!   [`operator::empty_majority`] starts a majority without its volumes.
+//!   [`operator::filler`] lets one prefix fill the store while others are written.
 //! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
 //!   [`fairness::writers`] sends floods of costly writes to replica threads whose work takes time.
 //! - [`links`] runs the state machines of the peer connections over slow, distant and proxied links.

@@ -9,8 +9,8 @@ use sim::cluster::{self, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::directed::{self, Progress, Scenario};
 use sim::fairness::writers;
-use sim::operator::empty_majority;
 use sim::operator::old_copies::{self, Fate};
+use sim::operator::{empty_majority, filler};
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
@@ -87,6 +87,12 @@ struct Args {
     /// Each seed runs only once.
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     empty_majority: Option<SeedSelection>,
+
+    /// Run seeds in which one prefix fills the store, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    filler: Option<SeedSelection>,
 
     /// Run seeds in which hostile clients attack every method, or run one and print its trace
     ///
@@ -186,6 +192,12 @@ fn main() -> ExitCode {
         }
         Args { empty_majority: Some(SeedSelection::Many(seeds)), .. } => {
             run_once_each("empty-majority", seeds, |seed| empty_majority::run(seed, &mut Trace::default()))
+        }
+        Args { filler: Some(SeedSelection::One(seed)), .. } => {
+            print_network_trace("filler", seed, filler::run)
+        }
+        Args { filler: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("filler", seeds, |seed| filler::run(seed, &mut Trace::default()))
         }
         Args { fairness: Some(SeedSelection::One(seed)), .. } => {
             print_trace(fairness::world(seed), seed, fairness::run_in)

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use crate::cluster::{self, recovery};
 use crate::fairness::{self, writers};
-use crate::operator::{self, empty_majority, old_copies};
+use crate::operator::{self, empty_majority, filler, old_copies};
 use crate::trace::Trace;
 use crate::{catch_up, directed, links, liveness, seeds};
 
@@ -26,7 +26,7 @@ pub struct RunKind {
 }
 
 /// All kinds of run. Together, the seeds of one day take about ten minutes of CPU time.
-pub const KINDS: [RunKind; 14] = [
+pub const KINDS: [RunKind; 15] = [
     RunKind { option: "seed", count: 300, run: |seed| seeds::run(seed).map(drop) },
     RunKind { option: "cluster", count: 100, run: |seed| cluster::run_untraced(seed).map(drop) },
     RunKind { option: "disk-faults", count: 100, run: |seed| cluster::run_with_disk_faults(seed).map(drop) },
@@ -42,6 +42,7 @@ pub const KINDS: [RunKind; 14] = [
         count: 300,
         run: |seed| empty_majority::run(seed, &mut Trace::default()).map(drop),
     },
+    RunKind { option: "filler", count: 20, run: |seed| filler::run(seed, &mut Trace::default()).map(drop) },
     RunKind { option: "fairness", count: 4, run: |seed| fairness::run(seed).map(drop) },
     RunKind { option: "writers", count: 6, run: |seed| writers::run(seed).map(drop) },
     RunKind { option: "catch-up", count: 20, run: |seed| catch_up::run(seed).map(drop) },

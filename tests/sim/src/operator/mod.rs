@@ -18,6 +18,7 @@
 mod archive;
 mod disaster;
 pub mod empty_majority;
+pub mod filler;
 pub(crate) mod host;
 pub(crate) mod known_data;
 mod links;

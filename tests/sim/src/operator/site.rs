@@ -55,6 +55,13 @@ pub struct Site {
     pub(super) queues_pre_votes: bool,
     /// Whether the stores differ while no majority runs, so that the CORRUPT alarm may be raised.
     pub(super) may_have_corrupt_alarm: bool,
+    /// The events of all replicas, in a scenario that has its own clients.
+    pub(super) client_events: Option<Vec<Event>>,
+    /// Whether the replica that a Raft snapshot installs takes over from the old one, as it does in the server.
+    /// Otherwise the installation acts like a restart.
+    pub(super) inherits: bool,
+    /// The number of Raft snapshots that have been installed.
+    pub(super) snapshot_count: u64,
     pub(super) foundings: KnownFoundings,
     /// The cluster ID that a restore or an import gives. In some runs, it differs from that of the flags, as it does
     /// with another token.
@@ -106,6 +113,9 @@ impl Site {
             lost_one_in: 0,
             queues_pre_votes: false,
             may_have_corrupt_alarm: false,
+            client_events: None,
+            inherits: false,
+            snapshot_count: 0,
             foundings: KnownFoundings::default(),
             restored_cluster: config.cluster + u64::from(matches!(seed % 8, 3 | 4)),
             now: origin,
@@ -330,13 +340,25 @@ impl Site {
                 self.stop(host);
                 return Ok(());
             } else if process.replica.needs_reopen() {
-                self.stop(host);
-                return self.start(host);
+                return self.install_snapshot(host);
             }
             process.has_input = has_worked || process.replica.has_more_work();
             if !process.has_input {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    /// Opens the directory of `host` again, after its replica has received a Raft snapshot.
+    fn install_snapshot(&mut self, host: usize) -> Result<(), String> {
+        self.snapshot_count += 1;
+        let inherits = self.inherits && self.hosts[host].power_cut_at.is_none();
+        let old = self.hosts[host].process.take_if(|_| inherits);
+        self.stop(host);
+        self.start(host)?;
+        if let (Some(mut old), Some(new)) = (old, &mut self.hosts[host].process) {
+            new.replica.inherit(self.now, &mut old.replica);
         }
         Ok(())
     }
@@ -378,6 +400,10 @@ impl Site {
         let founding = self.hosts[host].founding().filter(|founding| !founding.is_provisional());
         let Process { replica, refusals, has_read, .. } = self.hosts[host].process.as_mut().expect("it runs");
         while let Some(event) = replica.poll_event() {
+            if let Some(events) = &mut self.client_events {
+                events.push(event);
+                continue;
+            }
             *has_read |= matches!(event, Event::Resume { call: READ_CALL });
             if let Event::Applied { call, result, .. } = event
                 && let Some(version) = self.pending.remove(&call.0)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use sim::operator::empty_majority::{self, Ending};
 use sim::operator::old_copies::{self, Fate};
-use sim::operator::{self, PlanCoverage, Site};
+use sim::operator::{self, PlanCoverage, Site, filler};
 use sim::trace::Trace;
 
 /// Runs a seed that has found a fault.
@@ -146,4 +146,14 @@ fn member_with_a_damaged_wal_does_not_make_an_intact_one_look_cut_off() {
 #[test]
 fn later_log_rules_out_an_export_even_if_it_loses_to_a_damaged_member() {
     replay(30_017_000_511);
+}
+
+/// The keys of the first seed multiply, and those of the second are rewritten.
+#[test]
+fn filler_stops_no_other_writer_through_restarts_elections_and_snapshots() {
+    for seed in 0..2 {
+        let report =
+            filler::run(seed, &mut Trace::default()).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        assert!(report.refusals >= 30 && report.snapshots > 0 && report.terms > 2, "seed {seed}: {report:?}");
+    }
 }
