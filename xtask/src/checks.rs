@@ -286,6 +286,7 @@ fn compatibility_checks() -> Vec<Check> {
             add("switch", "switch", &MAIN);
             add("full-disk", "full-disk", &MAIN);
             add("undo", "undo", &main);
+            add("runaway", "runaway", &MAIN);
         }
     }
 
@@ -361,6 +362,7 @@ fn simulator_checks() -> Vec<Check> {
         ("operator", &["--operator", "0..20000"]),
         ("old-copies", &["--old-copies", "0..5000"]),
         ("empty-majority", &["--empty-majority", "0..3000"]),
+        ("filler", &["--filler", "0..300"]),
         ("new-seeds", &["--new-seeds"]),
         ("seeded-bugs", &["--bugs"]),
         // `long_runs` has the first seeds of a single member and of a cluster.

@@ -4,7 +4,7 @@
 #   [ONLY=REGEX] run.sh [--threads N] [--io-backend NAME] [--tls] [--auth] [--build] [--reference | SUBJECT]
 #
 # ../suite.sh describes the options, and auth_test.go implements --tls and --auth, which implies --tls.
-# switch.sh, full-disk.sh and undo.sh run the tests that are left out here.
+# switch.sh, full-disk.sh, undo.sh and runaway.sh run the tests that are left out here.
 # kube-apiserver is built from its Go module, so no binary is downloaded. The first run takes about eight
 # minutes and 2 GiB of build cache. To use an existing program instead, set KUBE_APISERVER to its path.
 set -euo pipefail
