@@ -369,7 +369,7 @@ impl Reclaim {
     fn advance_purge(&mut self, step: PurgeStep, history: &mut History) -> Result<bool, CacheMiss> {
         match step {
             PurgeStep::Begin => {
-                // A chunk that is finished early counts with its full size. Its rewrite is therefore ordinary work,
+                // Finishing a chunk adds its table and padding. Its rewrite is therefore ordinary work,
                 // for which the quota and `Defragment` wait.
                 if let Some(first) = self.purge.begin(history, self.marked) {
                     self.selected.insert(first);
