@@ -8,9 +8,10 @@ use std::fmt::{Display, Write};
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
+use x509_cert::Version;
 use x509_cert::certificate::Raw;
 use x509_cert::crl::CertificateList;
-use x509_cert::der::Decode;
+use x509_cert::der::{self, Any, Decode, Encode, Tag, Tagged};
 
 use super::certificate::X509;
 use super::pem;
@@ -51,7 +52,7 @@ impl Crl {
             if sections.is_empty() { vec![file] } else { sections.iter().map(AsRef::as_ref).collect() };
         let (mut serials, mut next_updates) = (BTreeSet::new(), Vec::new());
         for list in lists {
-            let list = CertificateList::<Raw>::from_der(list).map_err(|error| malformed(&error))?;
+            let list = parse_list(list).map_err(|error| malformed(&error))?;
             next_updates.extend(list.tbs_cert_list.next_update.map(|time| time.to_unix_duration()));
             let revoked = list.tbs_cert_list.revoked_certificates.unwrap_or_default();
             serials.extend(revoked.iter().map(|entry| strip_leading_zeros(entry.serial_number.as_bytes())));
@@ -106,6 +107,22 @@ impl ChainSerials {
     }
 }
 
+/// Parses one list of version 1 or 2.
+///
+/// A list of version 1 omits its version (RFC 5280, section 5.1.2.1), which the library requires, so that field is
+/// inserted first. `openssl ca` writes such lists unless it has a `crlnumber` file, and etcd 3.5 accepts them.
+fn parse_list(list: &[u8]) -> der::Result<CertificateList<Raw>> {
+    let mut parts = Vec::<Any>::from_der(list)?;
+    if let Some(signed) = parts.first_mut() {
+        let mut fields: Vec<Any> = signed.decode_as()?;
+        if fields.first().is_some_and(|field| field.tag() != Tag::Integer) {
+            fields.insert(0, Any::encode_from(&Version::V1)?);
+            *signed = Any::encode_from(&fields)?;
+        }
+    }
+    CertificateList::from_der(&parts.to_der()?)
+}
+
 fn strip_leading_zeros(serial: &[u8]) -> Vec<u8> {
     serial.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
@@ -153,5 +170,22 @@ mod tests {
         let revoked = Crl::read(lists.collect::<String>().as_bytes()).unwrap();
         assert!(bad.iter().all(|bad| revoked.check([&bad.der()]).is_err()));
         assert!(Crl::read(b"-----BEGIN X509 CRL-----\n!\n-----END X509 CRL-----\n").is_err());
+    }
+
+    #[test]
+    fn list_of_version_1_is_applied() {
+        let authority = TestCa::new("ca");
+        let (good, bad) = (authority.issue("good", &["a"]), authority.issue("bad", &["a"]));
+        for revoked in [&[&bad][..], &[]] {
+            let list = authority.revoke(revoked);
+            let mut parts = Vec::<Any>::from_der(list.der()).unwrap();
+            let fields: Vec<Any> = parts[0].decode_as().unwrap();
+            // The first field is the version, and the last one has the extensions.
+            parts[0] = Any::encode_from(&fields[1..fields.len() - 1].to_vec()).unwrap();
+            let old = Crl::read(&parts.to_der().unwrap()).unwrap();
+            assert_eq!(old, Crl::read(list.der()).unwrap());
+            assert_eq!(old.check([&good.der()]), Ok(()));
+            assert_eq!(old.check([&bad.der()]).is_ok(), revoked.is_empty());
+        }
     }
 }
