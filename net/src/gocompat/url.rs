@@ -5,6 +5,7 @@
 //! because operators search for those texts.
 
 use std::fmt;
+use std::net::IpAddr;
 
 /// The scheme of a URL, which selects the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -169,6 +170,13 @@ impl Url {
     /// Returns the port as it was written, or an empty string if there is none.
     pub fn port(&self) -> &str {
         split_host_port(self.authority()).map_or("", |(_, port)| port)
+    }
+
+    /// Returns whether the URL names a Unix socket, `localhost` or a loopback address, which no other host can reach.
+    pub fn is_local(&self) -> bool {
+        matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
+            || self.host() == "localhost"
+            || self.host().parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     }
 
     fn authority(&self) -> &str {

@@ -424,6 +424,29 @@ fn certificate_check_has_a_warning_unless_its_port_requires_certificates() {
 }
 
 #[test]
+fn peer_port_that_other_hosts_can_reach_must_require_certificates_if_the_client_port_does() {
+    let clients = "--listen-client-urls=https://10.0.0.1:1 --advertise-client-urls=https://10.0.0.1:1 \
+                   --cert-file=c --key-file=k";
+    let pair = "--peer-cert-file=c --peer-key-file=k";
+    // kubeadm has one CA for both ports, and allows any name.
+    let kubeadm = format!("{pair} --peer-trusted-ca-file=a --peer-client-cert-auth");
+    for (peers, is_open) in [
+        ("http://10.0.0.1:2".to_owned(), true),
+        ("http://0.0.0.0:2".to_owned(), true),
+        ("https://10.0.0.1:2 --peer-auto-tls".to_owned(), true),
+        (format!("https://10.0.0.1:2 {pair}"), true),
+        (format!("https://10.0.0.1:2,http://10.0.0.1:3 {kubeadm}"), true),
+        (format!("https://10.0.0.1:2 {kubeadm}"), false),
+        ("http://localhost:2,http://127.0.0.1:3,http://[::1]:2".to_owned(), false),
+    ] {
+        let line = format!("{clients} --listen-peer-urls={peers}");
+        assert!(config(&line).open_port_warnings.is_empty(), "{line}");
+        let line = format!("{line} --trusted-ca-file=a --client-cert-auth");
+        assert_eq!(config(&line).open_port_warnings.len(), usize::from(is_open), "{line}");
+    }
+}
+
+#[test]
 fn certificate_flag_that_a_file_replaces_leaves_a_port_open_unless_the_file_has_it_too() {
     let yaml = "listen-client-urls: https://127.0.0.1:1\n\
                 client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: a}";

@@ -2,7 +2,6 @@
 //!
 //! [`serve`] is the main task of the replica thread. It lists the phases in order.
 
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use engine::error::ApiError;
 use engine::replica::view::StartupPhase;
 use engine::types::MemberId;
 use futures_lite::future;
-use net::gocompat::url::{Scheme, Url};
+use net::gocompat::url::Url;
 use service::http::endpoints::{Port, Traffic};
 use tuning::probe::limits::{DescriptorBudget, open_files};
 
@@ -299,11 +298,7 @@ async fn check_for_corruption(replica: &ReplicaThread, member_id: MemberId) -> R
 
 /// Returns whether members on other hosts could dial this member at one of its peer URLs.
 fn is_reachable(config: &Config) -> bool {
-    let is_loopback =
-        |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    let is_local =
-        |url: &Url| matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) || is_loopback(url.host());
-    !config.initial_advertise_peer_urls.iter().all(is_local)
+    !config.initial_advertise_peer_urls.iter().all(Url::is_local)
 }
 
 /// Waits until the member has caught up with the cluster, then logs that it is ready and notifies systemd.
