@@ -18,7 +18,7 @@ pub struct AccessPolicy {
     /// Whether the port uses TLS, in which case any host is allowed.
     pub tls: bool,
     /// The value of `--cors`: the other origins that may use the API. With an empty list or a `*`, none
-    /// may, but every origin gets CORS headers.
+    /// may, but every origin can read the health and the version.
     pub origins: Vec<String>,
 }
 
@@ -97,11 +97,14 @@ impl AccessPolicy {
 
     /// Returns the value for `Access-Control-Allow-Origin`, or `None` if the origin is not allowed.
     pub(super) fn cors(&self, initiator: Initiator<'_>) -> Option<String> {
-        if is_allowed(&self.origins, "*") {
-            Some("*".into())
-        } else {
-            self.named_origin(initiator).map(str::to_owned)
-        }
+        if is_allowed(&self.origins, "*") { Some("*".into()) } else { self.cors_if_named(initiator) }
+    }
+
+    /// Works like [`AccessPolicy::cors`] for a response that only the named origins may read.
+    ///
+    /// A request without `Origin` gets no `*` either, because a page could then read that response from the browser's cache.
+    pub(super) fn cors_if_named(&self, initiator: Initiator<'_>) -> Option<String> {
+        self.named_origin(initiator).map(str::to_owned)
     }
 }
 

@@ -253,7 +253,11 @@ impl Port {
         if let Err(response) = access.check_host(request.host) {
             return Reply::Done(response);
         }
-        let cors = access.cors(request.initiator);
+        // These endpoints show the addresses of clients and the command line.
+        let cors = match &*path::decode(request.path) {
+            "/metrics" | "/debug/vars" => access.cors_if_named(request.initiator),
+            _ => access.cors(request.initiator),
+        };
         if request.method == "OPTIONS" {
             // A successful preflight would also let the page make gRPC calls, whose origin is not checked.
             if !is_informational(request.path)
@@ -698,6 +702,23 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn only_named_origins_may_read_metrics_and_debug_variables() {
+        let origins = vec!["*".to_owned(), "http://named:80".to_owned()];
+        let port = Port::Client(AccessPolicy { origins, ..AccessPolicy::default() }, Traffic::Both);
+        for target in ["/metrics", "/metrics?a", "/%6detrics", "/debug/vars", "/debug/%76ars"] {
+            for origin in [None, Some("null"), Some("http://other"), Some("http://named")] {
+                let initiator = Initiator { origin, fetch_site: None };
+                let reply =
+                    port.respond(&Request { initiator, ..request("GET", target) }, &FakeProbe::default());
+                let (response, _) = finish(reply, Ok(()));
+                let header = response.headers.iter().find(|(name, _)| *name == "access-control-allow-origin");
+                let expected = origin.filter(|origin| *origin == "http://named");
+                assert_eq!((response.status, header.map(|(_, value)| &**value)), (200, expected), "{target}");
+            }
+        }
+    }
+
+    #[test]
     fn allowed_methods_and_response_headers_match_etcd() {
         let check =
             |port: &Port, method: &str, target: &str, status: u16, body: &str, headers: &[(&str, &str)]| {
@@ -718,13 +739,14 @@ pub(crate) mod tests {
         ];
         let with_cors = |headers: &[(&'static str, &'static str)]| [headers, &cors].concat();
         let port = client();
-        for target in ["/version", "/health", "/livez", "/readyz/non_learner", "/debug/vars"] {
+        for target in ["/version", "/health", "/livez", "/readyz/non_learner"] {
             for method in ["POST", "PUT", "HEAD", "get"] {
+                check(&port, method, "/debug/vars", 405, NOT_ALLOWED, &[plain, nosniff, allow]);
                 check(&port, method, target, 405, NOT_ALLOWED, &with_cors(&[plain, nosniff, allow]));
             }
         }
         for method in ["GET", "POST", "HEAD"] {
-            check(&port, method, "/metrics", 200, "a_metric 1\n", &with_cors(&[("content-type", METRICS)]));
+            check(&port, method, "/metrics", 200, "a_metric 1\n", &[("content-type", METRICS)]);
             check(&port, method, "/livez/nope", 404, NOT_FOUND, &with_cors(&[plain, nosniff]));
         }
         for target in ["/version", "/nope"] {

@@ -311,7 +311,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              highest."),
         define("cors", Origins, "*", Supported,
             "Comma-separated origins whose web pages may use the API. With *, other origins can only read \
-             the health, version, metrics and debug endpoints."),
+             the health and version endpoints."),
         define("host-whitelist", Set, "*", Supported,
             "Comma-separated host names that are accepted in the Host header of HTTP requests without TLS. \
              * allows all names, except that a web page on this host needs an IP address, localhost, an \

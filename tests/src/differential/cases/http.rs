@@ -69,7 +69,7 @@ pub(super) const CASES: &[Case] = &[
         rows: &["http/2/metrics"],
         run: |p| {
             for method in ["GET", "HEAD", "POST"] {
-                let _ = p.http_with(method, "/metrics", &[], |response| response.body.clear());
+                let _ = p.http_with(method, "/metrics", &[], normalize_metrics);
             }
         },
     },
@@ -96,9 +96,10 @@ pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["http/2/options"],
         run: |p| {
-            for path in ["/", "/version", "/health", "/metrics", "/nope"] {
+            for path in ["/", "/version", "/health", "/nope"] {
                 let _ = p.http("OPTIONS", path);
             }
+            let _ = p.http_with("OPTIONS", "/metrics", &[], normalize_metrics);
         },
     },
     Case {
@@ -148,4 +149,10 @@ pub(super) fn sort_lines(response: &mut HttpResponse) {
     let mut lines = response.body.split_inclusive('\n').collect::<Vec<_>>();
     lines.sort_unstable();
     response.body = lines.concat();
+}
+
+/// Removes the metrics, and the CORS headers, which Kontiki sends at this path only to the origins that `--cors` names.
+pub(super) fn normalize_metrics(response: &mut HttpResponse) {
+    response.body.clear();
+    response.headers.retain(|(name, _)| !name.starts_with("access-control-"));
 }

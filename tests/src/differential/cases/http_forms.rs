@@ -14,7 +14,7 @@ use super::super::http1::{Http1Connection, HttpResponse};
 use super::super::pair::Pair;
 use super::Case;
 use super::gateway::normalize_json;
-use super::http::{canonical_json, sort_lines};
+use super::http::{canonical_json, normalize_metrics, sort_lines};
 
 pub(super) const CASES: &[Case] = &[
     Case {
@@ -402,6 +402,7 @@ impl Request {
     fn normalize(&self, response: &mut HttpResponse) {
         response.status = response.status.split(' ').nth(1).unwrap_or_default().to_owned();
         if self.target.starts_with("/metrics") && response.body.starts_with("# HELP") {
+            normalize_metrics(response);
             response.body = "metrics".into();
         } else if self.target.starts_with("/readyz") {
             sort_lines(response);
