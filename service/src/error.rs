@@ -44,6 +44,17 @@ impl RpcError {
         RpcError { message: format!("{error} ({cause})").into(), ..error.into() }
     }
 
+    /// Returns the error for a snapshot of a member that sheds its clients because of `cause`.
+    ///
+    /// The code is not `UNAVAILABLE`, on which `etcdctl snapshot save` would ask the same member again for ever, without
+    /// a timeout or a message.
+    pub(crate) fn outdated_snapshot(cause: StuckCause) -> RpcError {
+        let message = format!(
+            "etcdserver: member has fallen behind the others; save the snapshot from another member ({cause})"
+        );
+        RpcError::new(Code::FailedPrecondition, message)
+    }
+
     /// Returns [`ApiError::Disputed`] with the advice about `claimant` appended in parentheses.
     #[cold]
     pub fn disputed(claimant: MemberId) -> RpcError {

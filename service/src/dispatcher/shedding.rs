@@ -15,7 +15,7 @@
 //! | A write that has been proposed | It fails with an unknown outcome unless it completes within [`GRACE_PERIOD`]. |
 //! | A scan or a streamed response | It continues, unless one read from the disk takes longer than that. |
 //! | It waits for reclaim. | It fails with an unknown outcome if the disk is at fault. |
-//! | `Snapshot` | It continues, because it may be the last copy of this member's data. |
+//! | `Snapshot` | It continues, because it may be the last copy of this member's data. A new one fails, because it would be old. |
 //! | `Health/Watch` | It reports the change, and stays open. |
 //! | A lock or an election | It fails when its current step does. |
 //!
@@ -58,7 +58,7 @@ const HANDSHAKE_HOLD_MAX: Duration = Duration::from_secs(1);
 ///
 /// A member holds a handshake for as long as it has not caught up since it started, or has not verified the store that
 /// it has imported from etcd. While it sheds its clients, it holds each for a short time only, because they must still
-/// be able to ask for its status and its snapshot. That is enough to shift the round robin of grpc-go, which would
+/// be able to ask for its status. That is enough to shift the round robin of grpc-go, which would
 /// otherwise keep choosing this member for the streams that follow its refusals.
 pub fn holds_handshake(status: &MemberStatus, held_for: Duration) -> bool {
     status.startup != StartupPhase::Serving

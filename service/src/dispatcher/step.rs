@@ -109,6 +109,10 @@ impl CallRunner<'_> {
             Freshness::IfInDoubt | Freshness::Always if is_refusing => return Some(Outcome::Refused),
             _ => {}
         }
+        // A majority serves without this member, so its snapshot would be an old backup that passes for a new one.
+        if let Some(cause) = self.shedding.cause().filter(|_| step.method == Method::Snapshot) {
+            return Some(RpcError::outdated_snapshot(cause).into());
+        }
         if is_checked_reconfiguration(step.method, store)
             && store.as_replica().is_some_and(|replica| replica.peers().lacks_quorum())
         {

@@ -580,6 +580,22 @@ fn suspended_dispatcher_holds_no_call_while_it_sheds() {
 }
 
 #[test]
+fn new_snapshot_fails_until_the_member_has_caught_up() {
+    on_both_threads(|mut scene| {
+        scene.hang();
+        let error = scene.call_local::<()>("/etcdserverpb.Maintenance/Snapshot", &()).unwrap_err();
+        assert_eq!(error.code, Code::FailedPrecondition);
+        assert!(error.message.contains("from another member"), "{error:?}");
+        scene.recover();
+        let client = scene.cluster.connect(1);
+        let stream = scene.follower().send(client, "/etcdserverpb.Maintenance/Snapshot", &());
+        scene.cluster.run_until_idle();
+        scene.follower().drain(client);
+        assert_eq!(scene.follower().stream(client, stream).status, Some(0));
+    });
+}
+
+#[test]
 fn snapshot_download_continues() {
     on_both_threads(|mut scene| {
         (0..10).for_each(|key| scene.write(&key.to_string(), &"v".repeat(50_000)));
