@@ -166,6 +166,21 @@ impl<'a> Cluster<'a> {
         Ok(response.kvs.into_iter().next())
     }
 
+    /// Returns up to `limit` keys with `prefix` whose last write is later than `revision`. They need not be selected.
+    pub(super) async fn keys_written_after(
+        &mut self,
+        prefix: &[u8],
+        revision: i64,
+        limit: usize,
+    ) -> Result<Vec<Bytes>, RequestError> {
+        let (min_mod_revision, limit) = (revision + 1, limit as i64);
+        let request =
+            RangeRequest { keys_only: true, min_mod_revision, limit, ..KeyRange::prefix(prefix).request() };
+        let response: RangeResponse =
+            cluster::call(&mut self.connection, "/etcdserverpb.KV/Range", request).await?;
+        Ok(response.kvs.into_iter().map(|kv| kv.key).collect())
+    }
+
     fn failure(&self, error: client::Error) -> UndoError {
         RequestError::new(self.connection.endpoint(), error).into()
     }

@@ -5,7 +5,8 @@
 //! deleted `namespace` of Kubernetes, the command finds the point itself. It then makes a `plan`, takes out the
 //! `objects` that Kubernetes would delete again, and has `write` send the rest in `batches`, for as long as the `quotas`
 //! of the members leave `room`. Its `report` accounts for every key that has not come back and for the `volumes` that stay
-//! detached, and its `advice` says how to get them.
+//! detached, and its `advice` says how to get them. It also names the `services` whose addresses may be taken, and a
+//! `controller_manager` that is still running.
 //!
 //! Each write is conditional on the revision that its key had when the plan was made. Nothing else depends on the state
 //! of the cluster at that time, so a question may stay open across compactions and restarts. The command keeps no state
@@ -15,6 +16,7 @@ mod advice;
 mod args;
 mod batches;
 mod cluster_history;
+mod controller_manager;
 mod deletions;
 mod error;
 mod namespace;
@@ -25,6 +27,7 @@ mod reading;
 mod report;
 mod room;
 mod selection;
+mod services;
 mod source;
 mod volumes;
 mod write;
@@ -338,13 +341,16 @@ impl Request<'_> {
     }
 
     fn write(&self, client: &Client, reading: &Reading, confirmed: Confirmed) -> Result<(), UndoError> {
-        let Confirmed { steps, mut quotas, omissions } = confirmed;
+        let Confirmed { steps, mut quotas, mut omissions } = confirmed;
         client::block_on(async {
-            let Cluster { connection, .. } =
-                Cluster::reconnect(client, self.selection, reading.cluster_id).await?;
+            let mut cluster = Cluster::reconnect(client, self.selection, reading.cluster_id).await?;
+            let connection = cluster.connection.clone();
             quotas.connect(client, &connection).await;
             let mut tally = Tally::default();
             let end = write::write(connection, &steps, &reading.saved, &mut quotas, &mut tally).await;
+            if end.is_ok() && tally.written > 0 {
+                omissions.extend(controller_manager::check(&mut cluster, &self.advice(), &steps).await);
+            }
             report::conclude(&tally, end, steps.len() as u64, omissions)
         })
     }

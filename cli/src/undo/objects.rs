@@ -15,7 +15,7 @@ use super::cluster_history::{Cluster, is_denied};
 use super::error::UndoError;
 use super::plan::{Action, Step};
 use super::reading::Reading;
-use super::volumes;
+use super::{services, volumes};
 use crate::kubernetes::{self, Container, Metadata, Unreadable};
 use crate::output::{counted, printable};
 
@@ -45,8 +45,11 @@ pub(super) async fn check(
     let containers = check.containers(steps).await?;
     check.skip_terminating(&containers, steps);
     let volumes = volumes::check(&mut check.cluster, reading, advice, steps).await?;
-    check.remarks.omissions.extend(volumes.omissions);
-    check.remarks.warnings.extend(volumes.warnings);
+    let services = services::check(&mut check.cluster, reading, root, steps).await?;
+    for Remarks { omissions, warnings } in [volumes, services] {
+        check.remarks.omissions.extend(omissions);
+        check.remarks.warnings.extend(warnings);
+    }
     check.warn(&containers, steps)?;
     steps.sort_by(|a, b| (a.action, &a.key).cmp(&(b.action, &b.key)));
     Ok(check.remarks)

@@ -327,6 +327,39 @@ fn namespace_comes_back_whole_if_its_deletion_goes_on_during_the_question() -> R
 }
 
 #[test]
+fn running_controller_manager_and_newer_service_make_the_result_partial() -> Result<()> {
+    const LEASE: &str = "leases/kube-system/kube-controller-manager";
+    const SERVICE: &str = "services/specs/shop/web";
+    let tools = Tools::find()?;
+    let mut store = Store::start(&tools)?;
+    store.put(SERVICE, json!({}))?;
+    store.put("services/specs/other/older", json!({}))?;
+    store.delete(SERVICE)?;
+    store.setup.shell.kontiki(&format!("{UNDO} --dry-run"))?.succeeds();
+    store.put("services/specs/other/newer", json!({}))?;
+    let taken = store.setup.shell.kontiki(&format!("{UNDO} --yes"))?;
+    taken.exits_partially_with("such as /registry/services/specs/other/newer").mentions("Changed 1 key");
+
+    // The proxy renews the Lease before each read of it.
+    let server = store.setup.server.client();
+    let renew = move |_: &TcpStream| {
+        let mut client = Client::open(server).expect("the server is running");
+        expect_ok(client.put(format!("/registry/{LEASE}").as_bytes(), b""))
+            .expect("the server accepts writes");
+        Ok(())
+    };
+    let proxy = tools.with(format!("--endpoints={}", start_proxy(server, LEASE.as_bytes(), renew)?));
+    store.delete(DEPLOYMENT)?;
+    let running = proxy.kontiki(&format!("{UNDO} --yes --deleted-at {}", store.setup.shell.revision()?))?;
+    store.setup.follow(&running.exits_partially_with("kube-controller-manager is running"))?.succeeds();
+
+    store.delete(DEPLOYMENT)?;
+    let shell = &store.setup.shell;
+    shell.kontiki(&format!("{UNDO} --yes --deleted-at {}", shell.revision()?))?.succeeds();
+    Ok(())
+}
+
+#[test]
 fn interrupted_undo_of_a_namespace_can_be_repeated() -> Result<()> {
     let tools = Tools::find()?;
     let mut store = Store::start(&tools)?;
