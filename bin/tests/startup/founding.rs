@@ -20,6 +20,32 @@ fn finish_start(marker: &str) {
 }
 
 #[test]
+fn unit_does_not_start_an_empty_member_beside_the_data_of_etcd() {
+    assert!(UNIT.contains("\nExecStartPre=+/usr/local/libexec/kontiki/check-etcd-data\n"));
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().to_str().unwrap();
+    // The script looks for etcd's files in the temporary directory instead of the host's.
+    let script = include_str!("../../../deploy/host/check-etcd-data")
+        .replace("/var/lib/etcd", &format!("{root}/etcd"))
+        .replace("/etc/default/etcd", &format!("{root}/defaults"));
+    let starts = || {
+        let mut command = Command::new("/bin/sh");
+        command
+            .args(["-c", &script])
+            .env("ETCD_DATA_DIR", format!("{root}/own"))
+            .output()
+            .unwrap()
+            .status
+            .success()
+    };
+    assert!(starts());
+    std::fs::create_dir_all(format!("{root}/etcd/member/snap/db")).unwrap();
+    assert!(!starts());
+    std::fs::create_dir_all(format!("{root}/own/member/identity")).unwrap();
+    assert!(starts());
+}
+
+#[test]
 fn member_that_has_been_ready_founds_no_second_cluster_until_the_marker_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let marker = format!("{}/it's etc/marker", dir.path().display());

@@ -67,6 +67,7 @@ install_tarball() { # NODE
     useradd --system --user-group --no-create-home --shell /usr/sbin/nologin kontiki
     install -m 0644 -D kontiki.env /etc/default/kontiki
     install -m 0600 kontiki-backup.env /etc/default/kontiki-backup
+    install -m 0755 -D -t /usr/local/libexec/kontiki check-etcd-data
     install -m 0644 kontiki.service kontiki-backup.service /etc/systemd/system/
     systemctl daemon-reload"
 }

@@ -52,12 +52,9 @@ fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error
     tree.add_executable("usr/bin/kontiki", program.binary.clone());
     tree.add_file(CONFIG_PATH, read("deploy/host/kontiki.env")?);
     tree.add_private_file(BACKUP_CONFIG_PATH, read("deploy/host/kontiki-backup.env")?);
-    // The prefix `+` runs the script as root and without the unit's restrictions.
-    let commands = format!("ExecStartPre=+/{ETCD_CHECK_PATH}\nExecStart=");
-    let server_unit = packaged_unit("kontiki.service")?.replace("ExecStart=", &commands);
-    tree.add_file("usr/lib/systemd/system/kontiki.service", server_unit);
+    tree.add_file("usr/lib/systemd/system/kontiki.service", packaged_unit("kontiki.service")?);
     tree.add_file("usr/lib/systemd/system/kontiki-backup.service", packaged_unit("kontiki-backup.service")?);
-    tree.add_executable(ETCD_CHECK_PATH, read("deploy/host/debian/check-etcd-data")?);
+    tree.add_executable(ETCD_CHECK_PATH, read("deploy/host/check-etcd-data")?);
     for (page, text) in &program.manual {
         tree.add_file(format!("usr/share/man/man1/{page}.gz"), gzip(text)?);
     }
@@ -81,10 +78,10 @@ fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error
     Ok(tree)
 }
 
-/// Returns the systemd unit `name`, changed to run the program from the directory in which the package installs it.
+/// Returns the systemd unit `name`, changed to run its programs from the directories in which the package installs them.
 fn packaged_unit(name: &str) -> Result<String, Error> {
     let unit = read(format!("deploy/host/{name}"))?;
-    Ok(String::from_utf8_lossy(&unit).replace("ExecStart=/usr/local/bin/", "ExecStart=/usr/bin/"))
+    Ok(String::from_utf8_lossy(&unit).replace("/usr/local/", "/usr/"))
 }
 
 /// Returns an archive in the format of `ar(1)`. Each member has a header of fixed-width fields (name, time,

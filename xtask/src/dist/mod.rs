@@ -128,6 +128,7 @@ fn tarball(program: &Program, time: u64) -> Result<NamedFile, Error> {
         tree.add_file(format!("{name}/{file}"), read(file)?);
     }
     tree.add_file(format!("{name}/{}", notices::FILE_NAME), program.notices.clone());
+    tree.add_executable(format!("{name}/check-etcd-data"), read("deploy/host/check-etcd-data")?);
     for file in HOST_FILES {
         tree.add_file(format!("{name}/{file}"), read(format!("deploy/host/{file}"))?);
     }
