@@ -1,11 +1,34 @@
 //! Decides which objects of a target are no longer needed.
 
+use std::time::Duration;
+
 use crate::catalog::{Chain, SnapshotName};
 use crate::time::Time;
 
 /// The number of snapshots of each timeline that are kept whatever their age, so that one damaged snapshot loses
 /// nothing.
 const SNAPSHOTS_MIN: usize = 2;
+
+/// A pause of this length between two snapshots always counts in full, however short their interval is.
+const COUNTED_PAUSE_MIN: Duration = Duration::from_secs(3600);
+
+/// Returns the earliest time to which a restore must stay possible, which is `retain` before `now` if a snapshot has been
+/// taken at every `interval`.
+///
+/// A long pause between two snapshots means that the backup was not running, or that its clock has jumped ahead. Neither
+/// has produced newer backups that could replace the old ones, so a pause counts as two intervals at most.
+pub(crate) fn window_start(chains: &[Chain], now: Time, retain: Duration, interval: Duration) -> Time {
+    let pause_max = interval.saturating_mul(2).max(COUNTED_PAUSE_MIN);
+    let (mut later, mut rest) = (now, retain);
+    for snapshot in chains.iter().flat_map(|chain| &chain.snapshots).rev() {
+        let pause = later.since(snapshot.time).min(pause_max);
+        if pause >= rest {
+            break;
+        }
+        (later, rest) = (snapshot.time, rest - pause);
+    }
+    later.minus(rest).min(now.minus(retain))
+}
 
 /// The objects of one timeline that are no longer needed, provided that certain snapshots are intact.
 #[derive(Debug, Default)]
@@ -141,5 +164,23 @@ pub(crate) mod tests {
         };
         assert_eq!(count([100, 200, 300, 400, 1, 600]), 1);
         assert_eq!(count([100, 9999, 200, 300, 400, 600]), 2);
+    }
+
+    #[test]
+    fn jump_of_the_clock_shortens_the_window_by_two_intervals_at_most() {
+        const HOUR: i64 = 3_600_000;
+        let start = |hours: &[i64], now: i64| {
+            let snapshots: Vec<_> = (1..).zip(hours.iter().map(|hour| hour * HOUR)).collect();
+            let (retain, interval) = (Duration::from_secs(5 * 3600), Duration::from_secs(3600));
+            window_start(&[chain(1, &snapshots, &[])], Time(now * HOUR), retain, interval).0 / HOUR
+        };
+        assert_eq!(start(&[], 16), 11);
+        assert_eq!(start(&[10, 11, 12, 13, 14, 15, 16], 16), 11);
+        assert_eq!(start(&[10, 11, 12, 13, 14, 15, 16], 900), 13);
+        assert_eq!(start(&[10, 11, 12, 13, 14, 15, 16, 900, 901], 901), 14);
+        // The retention is exact again once the jump has left the window.
+        assert_eq!(start(&[15, 16, 900, 901, 902, 903, 904, 905, 906], 906), 901);
+        // Snapshots from the future shorten nothing.
+        assert_eq!(start(&[10, 11, 12, 900, 901, 902, 903, 904, 905], 13), 8);
     }
 }

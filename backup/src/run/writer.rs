@@ -23,6 +23,7 @@ use super::stop::{Base, CATCH_UP_TIMEOUT, Coverage};
 use crate::catalog::{AUTH_INTERVAL, AuthState, Chain, SegmentName, SnapshotName};
 use crate::error::Error;
 use crate::recorder::{Break, Observation, Recorder};
+use crate::retention;
 use crate::segment::{Segment, WRITER_TIMEOUT};
 use crate::spool::{Spool, snapshot_revision, unblock};
 use crate::target::{CONCURRENT_READS, SnapshotFile};
@@ -692,7 +693,8 @@ impl Writer<'_> {
     async fn delete_expired(&self, chains: &[Chain]) -> Result<(), Error> {
         let (Context { monitor, options, read_back, .. }, now) = (self.context, Time::now());
         let log = |deletion: &str| monitor.log(Level::Info, deletion);
-        read_back.delete_expired(chains, now.minus(options.retain), now, &log).await
+        let window_start = retention::window_start(chains, now, options.retain, options.snapshot_interval);
+        read_back.delete_expired(chains, window_start, now, &log).await
     }
 
     /// Reports what a listing shows about the backups. `known` is the snapshot that existed before the listing
