@@ -1,7 +1,7 @@
 //! Compares the size that etcd's store has in Kontiki's format with the storage quota.
 //!
 //! The quota of each server applies to its own files. Kontiki keeps its index there and etcd does not, so a store
-//! of many small values grows when it is imported. One member that reaches its quota stops the writes of all.
+//! of many small values grows when it is imported. One member that reaches its quota refuses writes that the others accept.
 
 /// The percentage of the quota at which a store causes a warning. The check may run just after a compaction, and the
 /// history can then double the store.

@@ -219,6 +219,37 @@ pub struct StoreReport {
     pub quota_bytes: Option<i64>,
     /// Whether the store is growing towards its quota for lack of compaction.
     pub needs_compaction: bool,
+    /// The writes that the member refuses because they have filled the store, largest first and at most five. During
+    /// the NOSPACE alarm, which stops all writes, only the largest is listed.
+    pub fillers: Vec<FillerReport>,
+    /// What would shrink the store. It is `None` while the store is far from its quota.
+    pub remedy: Option<SpaceRemedy>,
+    /// The next step for the operator, as far as this member can tell, if the store is near its quota or the NOSPACE
+    /// alarm is active.
+    pub advice: Option<String>,
+}
+
+/// Writes that a member refuses because they have filled its store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FillerReport {
+    /// A printable phrase such as `new keys under "/registry/pods/"`. It has only as much of the prefix as
+    /// `--kontiki-key-prefix-depth` allows.
+    pub writes: String,
+    /// The space that they have taken since the store came close to its quota.
+    pub growth_bytes: u64,
+}
+
+/// What would shrink a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SpaceRemedy {
+    /// Old versions take the space.
+    Compact,
+    /// Current keys take the space.
+    DeleteKeys,
+    /// Leases take the space.
+    RevokeLeases,
 }
 
 /// A Prometheus histogram of durations.

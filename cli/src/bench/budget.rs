@@ -1,7 +1,7 @@
 //! Estimates how much a benchmark adds to the database, and decides how much it may add.
 //!
 //! Every write stays in the history until a compaction, even after its key has been deleted. A database that
-//! reaches its quota raises the NOSPACE alarm, and then rejects the writes of all clients.
+//! reaches its quota refuses the writes that have filled it, and etcd those of all clients.
 
 use net::pb::etcdserverpb::StatusResponse;
 

@@ -117,7 +117,9 @@ fn new_member(plan: &Plan, plan_path: &Path, config: &Config) -> Result<NewMembe
     let mut flags = flags_of(plan, &local_member(config));
     flags.push(format!("--data-dir={}", config.data_dir.display()));
     flags.extend(config.wal_dir.iter().map(|dir| format!("--wal-dir={}", dir.display())));
-    Ok(NewMember::from_flags(&flags, bump)?)
+    let mut member = NewMember::from_flags(&flags, bump)?;
+    member.quota_bytes = Some(config.quota_backend_bytes.unwrap_or(u64::MAX));
+    Ok(member)
 }
 
 /// Checks that `old`, whose data directory is `data_dir`, has no later write than the sources of `plan`. Returns its

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use engine::error::ApiError;
-use engine::replica::BEFORE_COMPACTION_ADVICE;
 use net::pb::member_health::StuckReport;
 use net::status::{DataLoss, HealthSummary};
 use net::tls::expiry::ExpiryState;
@@ -41,14 +40,9 @@ impl Alarm {
         Some(Alarm { member_id, kind: printable(field("alarm:")?.as_bytes()) })
     }
 
-    fn advice(&self) -> String {
+    fn advice(&self, survey: &Survey) -> String {
         match self.kind.as_str() {
-            "NOSPACE" => format!(
-                "\nThe cluster rejects writes. If a disk is full, free space on it. If the quota is reached, raise \
-                 --quota-backend-bytes, or compact the history. {BEFORE_COMPACTION_ADVICE}. Then delete any keys that \
-                 you do not need, and run `etcdctl compaction REVISION` and `etcdctl defrag`. When there is room, run \
-                 `etcdctl alarm disarm`. If nothing compacts the history regularly, set --auto-compaction-retention."
-            ),
+            "NOSPACE" => survey.no_space_advice(),
             "CORRUPT" => {
                 "\nFollow \"Repair a member\" in the recovery guide, then run `etcdctl alarm disarm`.".into()
             }
@@ -155,10 +149,6 @@ impl MemberReport {
 
     fn has_leader(&self) -> bool {
         self.status.as_ref().is_ok_and(|status| status.leader != 0)
-    }
-
-    fn is_above_quota(&self) -> bool {
-        self.status.as_ref().is_ok_and(|status| (1..status.db_size).contains(&status.db_size_quota))
     }
 
     /// Returns what the member has said about itself over HTTP.
@@ -328,7 +318,7 @@ impl Survey {
             let owner = self.members.iter().find(|report| report.member.id == alarm.member_id);
             let name = owner.map_or_else(|| format!("{:x}", alarm.member_id), MemberReport::name);
             let is_last = alarms.iter().rfind(|other| other.kind == alarm.kind) == Some(alarm);
-            let advice = if is_last { alarm.advice() } else { String::new() };
+            let advice = if is_last { alarm.advice(self) } else { String::new() };
             format!("Member {name} has raised the {} alarm.{advice}", alarm.kind)
         };
         alarms.iter().map(describe).collect()
@@ -363,10 +353,6 @@ impl Survey {
                     if status.leader == 0 {
                         problems.push(format!("Member {name} has no leader."));
                     }
-                    if report.is_above_quota() && self.alarms().is_empty() {
-                        let advice = Alarm { member_id: 0, kind: "NOSPACE".into() }.advice();
-                        problems.push(format!("Member {name} is above its quota.{advice}"));
-                    }
                     let is_known = |text: &str| {
                         KNOWN_ERRORS.iter().any(|error| error.text() == text)
                             || describe_dispute(text).is_some()
@@ -379,6 +365,7 @@ impl Survey {
                 }
             }
         }
+        problems.extend(self.quota_problem());
         problems.extend(self.alarm_problems());
         // Open connections outlive a certificate, so the cluster may work until one of them breaks.
         let expired =
@@ -388,21 +375,6 @@ impl Survey {
         problems
             .extend(self.mismatches.iter().map(|(endpoint, why)| format!("The endpoint {endpoint} {why}.")));
         problems
-    }
-
-    /// Returns the warning that the history is not being compacted. It does not make the cluster unhealthy. Once the
-    /// quota is reached, that problem takes its place.
-    pub(super) fn compaction_warning(&self) -> Option<String> {
-        let is_full = self.members.iter().any(MemberReport::is_above_quota)
-            || self.alarms().iter().any(|alarm| alarm.kind == "NOSPACE");
-        (self.needs_compaction && !is_full).then(|| {
-            format!(
-                "Warning: The history is not being compacted, and at least half of the quota is used. When it is full, \
-                 the cluster rejects writes. {BEFORE_COMPACTION_ADVICE}. Then set or shorten \
-                 --auto-compaction-retention on every member, for example to 1h. If most of the data is current, \
-                 raise --quota-backend-bytes or delete keys."
-            )
-        })
     }
 
     /// Returns the route of the disaster recovery guide that the problems lead to, if they may need one. A voter that has
@@ -737,17 +709,6 @@ mod tests {
         assert_eq!(survey.problems().len(), 1);
         survey.members[2].member.is_learner = true;
         assert_eq!(survey.problems()[0], "A quorum needs 2 of the 2 voting members, but 1 responded.");
-    }
-
-    #[test]
-    fn a_member_above_its_quota_is_a_problem_before_it_raises_the_alarm() {
-        for (db_size, db_size_quota, expected) in [(101, 100, 1), (100, 100, 0), (101, 0, 0), (101, -1, 0)] {
-            let mut survey = healthy();
-            let status = survey.members[1].status.as_mut().unwrap();
-            status.db_size = db_size;
-            status.db_size_quota = db_size_quota;
-            assert_eq!(first_lines(&survey), vec!["Member m2 is above its quota."; expected]);
-        }
     }
 
     #[test]

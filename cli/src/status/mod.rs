@@ -1,12 +1,13 @@
 //! `kontiki status`: shows the state of each member, and whether the cluster is healthy.
 //!
-//! `survey` asks the members, `health` interprets their responses and chooses the `advice`, and this module prints the
-//! result, which `layout` fits into 80 columns. With `--web`, `web` serves the status pages that `upstream` fetches
-//! from the members.
+//! `survey` asks the members, `health` and `space` interpret their responses and choose the `advice`, and this module
+//! prints the result, which `layout` fits into 80 columns. With `--web`, `web` serves the status pages that
+//! `upstream` fetches from the members.
 
 mod advice;
 mod health;
 mod layout;
+mod space;
 mod survey;
 mod upstream;
 mod web;
@@ -192,7 +193,7 @@ fn to_text(survey: &Survey) -> String {
     });
     let mut paragraphs: Vec<String> = snapshots.collect();
     paragraphs.extend(describe_certificates(survey));
-    paragraphs.extend(survey.compaction_warning());
+    paragraphs.extend(survey.space_warnings());
     paragraphs.push(if survey.is_split() {
         "The members do not form one cluster.".into()
     } else if survey.lacks_member_list {
@@ -264,6 +265,7 @@ fn to_json(survey: &Survey, is_healthy: bool) -> Value {
             "Snapshot": survey.snapshots.get(&report.member.id),
             "Certificates": certificates.map(|file| &file.expiry).collect::<Vec<_>>(),
             "Alarms": alarms_of(survey, report),
+            "RefusedWrites": report.store.fillers,
             "Stuck": stuck,
             "IsRepairing": report.data_loss().is_some() || impairment == Some(Impairment::Repairing),
             "DataLoss": report.data_loss(),

@@ -18,7 +18,7 @@ use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, Respo
 use net::pb::member_health::{HealthResponse, MemberHealth};
 use net::tls::expiry::{CertificateExpiry, ExpiryState};
 use serde::Deserialize;
-use service::http::status::{DATA_PATH, HealthSummary, SnapshotReport, StatusReport};
+use service::http::status::{DATA_PATH, HealthSummary, SnapshotReport, StatusReport, StoreReport};
 
 use crate::cluster::{self, CommandError, NoClientUrl, RequestError};
 use crate::output::printable;
@@ -45,8 +45,6 @@ pub(crate) struct Survey {
     pub(crate) fall: Option<RevisionFall>,
     /// Whether no member has listed the cluster, so that `members` has only those at the given endpoints.
     pub(crate) lacks_member_list: bool,
-    /// Whether a member has reported that its store is growing towards the quota because it is not being compacted.
-    pub(crate) needs_compaction: bool,
 }
 
 /// Evidence that the revision of a cluster has fallen.
@@ -118,8 +116,8 @@ impl Survey {
         if let Some(from) = page.store.fallen_from_revision {
             self.fall.get_or_insert(RevisionFall { from, to: page.store.revision, witness: None });
         }
-        self.needs_compaction |= page.store.needs_compaction;
         let report = &mut self.members[index];
+        report.store = page.store;
         report.tls_reload_errors = page.tls_reload_errors;
         let (name, now) = (report.name(), page.time_unix_ms / 1000);
         self.certificates.extend(page.certificates.into_iter().map(|expiry| MemberCertificate {
@@ -145,6 +143,8 @@ pub(crate) struct MemberReport {
     pub(crate) summary: Option<HealthSummary>,
     /// The reasons why the member cannot reload its TLS files, if the client may read them.
     pub(crate) tls_reload_errors: Vec<String>,
+    /// What the status page says about the store. It is empty unless the client may read that page.
+    pub(crate) store: StoreReport,
     /// Whether the member has not given its status, and a peer has found that it belongs to another founding.
     pub(crate) is_of_other_founding: bool,
 }
@@ -164,6 +164,7 @@ impl MemberReport {
             kontiki_version: None,
             summary: None,
             tls_reload_errors: Vec::new(),
+            store: StoreReport::default(),
             is_of_other_founding: false,
         }
     }

@@ -23,7 +23,7 @@ pub(super) struct Options {
     #[arg(long)]
     pub(super) allow_other_cluster: bool,
 
-    /// Write the keys even if they may exceed the storage quota, which stops the writes of all clients
+    /// Write the keys even if they may exceed the storage quota, which can stop the writes of other clients
     #[arg(long)]
     pub(super) ignore_quota: bool,
 

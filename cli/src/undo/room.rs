@@ -1,4 +1,4 @@
-//! Decides how much a restore may write without raising the NOSPACE alarm. It does no I/O.
+//! Decides how much a restore may write without reaching the quota. It does no I/O.
 //!
 //! The growth of a database is only estimated, and other clients write too. The rest of the restore must therefore
 //! fit again before each transaction, by the sizes that the members report then.
@@ -50,10 +50,11 @@ impl Layout {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the keys would add about {} to the database of member {name}, which has {} of a quota of {}. That is too \
-     close to the NOSPACE alarm, which stops the writes of all clients.{}",
+     close to the quota, at which writes are refused. They fit with --quota-backend-bytes={}.{}",
     size(*growth_bytes),
     size(*size_bytes),
     size(*quota_bytes),
+    sufficient_quota_bytes(size_bytes + growth_bytes),
     if *is_assumed { " This member does not report its quota. If it has a larger one, add --ignore-quota." } else { "" }
 )]
 pub(crate) struct NoRoom {
@@ -63,6 +64,11 @@ pub(crate) struct NoRoom {
     quota_bytes: u64,
     /// Whether the quota is etcd's default, because the member reports none.
     is_assumed: bool,
+}
+
+/// Returns a quota of which a database of `size_bytes` leaves a fifth to other clients.
+fn sufficient_quota_bytes(size_bytes: u64) -> u64 {
+    (size_bytes + size_bytes / 4).next_multiple_of(1 << 20)
 }
 
 /// A transaction that the restore has written.

@@ -28,7 +28,7 @@ pub(crate) enum StopCause {
     Signal,
     #[error("cannot handle signals: {0}")]
     Handler(std::io::Error),
-    #[error("the cluster rejects the keys, because the NOSPACE alarm is active")]
+    #[error("the cluster rejects the keys, because its quota is reached or the NOSPACE alarm is active")]
     Alarm,
     #[error("{0}")]
     Request(Box<RequestError>),

@@ -14,6 +14,7 @@ use recovery::snapshot_file::restore::{self, RestorePlan, RestoreTarget};
 use server::bootstrap;
 use server::config::flags::{Invocation, StartupError, read_settings_file};
 use server::config::{self, Config, HostInfo, Loaded};
+use service::http::status::space::has_room;
 use storage::deletion::{self, Evidence};
 use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
@@ -21,7 +22,7 @@ use storage::disk::write_behind::WriteBehindDisk;
 use storage::wal;
 
 use super::snapshot_file::SnapshotFile;
-use crate::output::note;
+use crate::output::{note, size};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -154,6 +155,8 @@ pub(crate) struct NewMember {
     identity: Identity,
     /// The number of revisions to skip. If it is positive, all earlier ones are compacted.
     pub(crate) bump_revision: i64,
+    /// The quota with which the member will run, if the command knows it. It is `u64::MAX` if it is disabled.
+    pub(crate) quota_bytes: Option<u64>,
 }
 
 impl NewMember {
@@ -161,7 +164,7 @@ impl NewMember {
     pub(crate) fn from_flags(flags: &[String], bump_revision: i64) -> Result<NewMember, RestoreError> {
         let config = load_config(flags, &[], &HostInfo::default())?;
         let identity = bootstrap::identity_for_restore(&config).map_err(RestoreError::InvalidConfig)?;
-        Ok(NewMember { config, identity, bump_revision })
+        Ok(NewMember { config, identity, bump_revision, quota_bytes: None })
     }
 
     /// Returns the ID that the restored cluster will have.
@@ -200,7 +203,7 @@ impl NewMember {
         let plan = self.check_rows(&snapshot, &database)?;
         make_room()?;
         let store_bytes = self.write(&snapshot, &plan)?;
-        Ok(self.report(name, &database, &plan, store_bytes))
+        Ok(self.report(name, &plan, store_bytes))
     }
 
     /// Does the work of [`NewMember::restore`].
@@ -211,7 +214,7 @@ impl NewMember {
         // Reading the snapshot may have taken long enough for a server to start there.
         check_destination_is_unused(&self.config)?;
         let store_bytes = remove_on_failure(&self.config, || self.write(snapshot, &plan))?;
-        Ok(self.report(name, &database, &plan, store_bytes))
+        Ok(self.report(name, &plan, store_bytes))
     }
 
     fn check_rows<'a>(
@@ -243,21 +246,11 @@ impl NewMember {
     }
 
     /// Prints the warnings about a finished restore, and returns its report.
-    fn report(
-        &self,
-        name: &Path,
-        database: &Database<'_>,
-        plan: &RestorePlan<'_>,
-        store_bytes: u64,
-    ) -> String {
+    fn report(&self, name: &Path, plan: &RestorePlan<'_>, store_bytes: u64) -> String {
         for warning in plan.warnings() {
             note(format_args!("warning: {warning}"));
         }
-        // This command does not know the quota, but one that held the snapshot's database holds any smaller store.
-        if store_bytes >> 20 > database.size_bytes() >> 20 {
-            let advice = format!("give every member a --quota-backend-bytes of {} or more", 2 * store_bytes);
-            note(format_args!("warning: the restored store is larger than its snapshot; {advice}"));
-        }
+        quota_advice(store_bytes, self.quota_bytes).into_iter().for_each(note);
         format!(
             "Restored {} into {} at revision {}, as member {:x} of cluster {:x}.\n",
             name.display(),
@@ -266,6 +259,28 @@ impl NewMember {
             self.identity.member_id,
             self.identity.cluster_id,
         )
+    }
+}
+
+/// Returns the message that names the quota for a restored store, unless it is known to have room in `quota_bytes`.
+///
+/// The quota of the old cluster may not be enough: its store may have been in the quota's reserve, and a snapshot of
+/// etcd can grow. A snapshot does not record that quota, so only a store below 1 MiB is taken to fit an unknown one.
+fn quota_advice(store_bytes: u64, quota_bytes: Option<u64>) -> Option<String> {
+    let (store, flag) = (size(store_bytes), (2 * store_bytes).next_multiple_of(1 << 20));
+    let advice = format!("start every member with --quota-backend-bytes={flag}");
+    match quota_bytes {
+        Some(quota) => (!has_room(store_bytes, quota)).then(|| {
+            format!(
+                "warning: the store takes {store} of a quota of {}, so writes may be refused; {advice}",
+                size(quota)
+            )
+        }),
+        None => (store_bytes >= 1 << 20).then(|| {
+            format!(
+                "The store takes {store}. Unless the quota (2 GiB by default) is well above that, {advice}."
+            )
+        }),
     }
 }
 
@@ -372,6 +387,22 @@ mod tests {
     use super::*;
     use crate::tests::parse_line;
     use crate::{Command, utl};
+
+    #[test]
+    fn quota_is_named_unless_the_store_is_known_to_fit() {
+        for (store_mib, quota_mib, is_named) in [
+            (11, Some(10), true),
+            (9, Some(10), true),
+            (8, Some(10), false),
+            (8, None, true),
+            (0, None, false),
+        ] {
+            let advice = quota_advice(store_mib << 20, quota_mib.map(|mib: u64| mib << 20));
+            let flag = format!("--quota-backend-bytes={}", store_mib << 21);
+            assert_eq!(advice.map(|advice| advice.contains(&flag)), is_named.then_some(true));
+        }
+        assert_eq!(quota_advice(1 << 40, Some(u64::MAX)), None);
+    }
 
     fn parse(args: &str) -> Result<RestoreArgs, ErrorKind> {
         match parse_line(&format!("utl snapshot restore --bump-revision=0 {args}"))

@@ -93,7 +93,7 @@ pub struct Config {
     pub snapshot_count: u64,
     /// The maximum number of Raft entries that are kept for lagging followers.
     pub snapshot_catchup_entries: u64,
-    /// The data size in bytes at which the `NOSPACE` alarm is raised. `None` disables the quota.
+    /// The data size in bytes at which the writes that have filled the store are refused. `None` disables the quota.
     pub quota_backend_bytes: Option<u64>,
     /// Whether the member disarms the NOSPACE alarms when a database that reached the quota has room again.
     pub auto_clear_no_space: bool,

@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use engine::replica::{Condition, Direction, TransferProgress, dispute_advice};
+use engine::replica::{Condition, Direction, StuckCause, TransferProgress, dispute_advice};
+use engine::request::AlarmKind;
 use engine::types::{Member, MemberId};
 use net::tls::expiry::CertificateExpiry;
 use net::usage::UsageReport;
+use service::http::status::space::{MemberSpace, free_space, next_step};
 use service::http::status::{
     AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
     SnapshotReport, StatusReport, StoreReport,
@@ -20,8 +22,9 @@ use tuning::profile::IoBackendKind;
 
 use super::backups::BackupReports;
 use crate::config::Config;
-use crate::telemetry::logging::redact_urls;
+use crate::telemetry::logging::{printable, redact_urls};
 use crate::telemetry::metrics::{Metrics, MetricsSummary};
+use crate::telemetry::space::NAMED_FILLERS_MAX;
 use crate::telemetry::status::ReplicaStatus;
 use crate::version::{self, EtcdVersion};
 
@@ -37,6 +40,7 @@ pub(crate) struct StatusSource {
     certificates: Mutex<Vec<CertificateExpiry>>,
     tls_reload_errors: Mutex<Vec<String>>,
     needs_compaction: AtomicBool,
+    key_prefix_depth: usize,
 }
 
 impl StatusSource {
@@ -53,6 +57,7 @@ impl StatusSource {
             certificates: Mutex::default(),
             tls_reload_errors: Mutex::default(),
             needs_compaction: AtomicBool::new(false),
+            key_prefix_depth: config.key_prefix_depth,
         }
     }
 
@@ -80,6 +85,34 @@ impl StatusSource {
     /// Records whether the member warns that its history is not being compacted.
     pub(crate) fn set_needs_compaction(&self, needs_compaction: bool) {
         self.needs_compaction.store(needs_compaction, Ordering::Relaxed);
+    }
+
+    /// Returns the number of parts of a key that may be shown.
+    pub(crate) fn key_prefix_depth(&self) -> usize {
+        self.key_prefix_depth
+    }
+
+    /// Describes the store in `status`, without what only a backup knows of it.
+    pub(crate) fn store_report(&self, status: &ReplicaStatus) -> StoreReport {
+        let needs_compaction = self.needs_compaction.load(Ordering::Relaxed);
+        let fillers = status.space.fillers.iter().take(NAMED_FILLERS_MAX);
+        let store = StoreReport {
+            revision: status.revision.0,
+            compact_revision: status.compact_revision.0,
+            keys: status.keys,
+            size_bytes: status.db_size_bytes,
+            in_use_bytes: status.db_size_in_use_bytes,
+            quota_bytes: status.quota_bytes,
+            needs_compaction,
+            fillers: fillers.map(|filler| filler.report(self.key_prefix_depth)).collect(),
+            remedy: status.space.remedy(needs_compaction),
+            ..StoreReport::default()
+        };
+        let is_disk_full =
+            status.conditions.contains(&(status.member_id, Condition::Stuck(StuckCause::DiskFull)));
+        let own = MemberSpace { name: printable(self.name.as_bytes()), store, is_disk_full };
+        let has_alarm = status.alarms.iter().any(|(_, kind)| *kind == AlarmKind::NoSpace);
+        StoreReport { advice: space_advice(&own, has_alarm, status.members.len() > 1), ..own.store }
     }
 
     /// Builds the report from a `status` that has just been captured.
@@ -126,17 +159,11 @@ impl StatusSource {
                 .map(|(id, kind)| AlarmReport { member_id: hex(id), kind: kind.name().into() })
                 .collect(),
             store: StoreReport {
-                revision: status.revision.0,
                 // A member that has not caught up may be below any revision.
                 fallen_from_revision: backups
                     .fallen_from(founding, status.revision.0, unix_ms())
                     .filter(|_| !status.is_starting && status.data_loss.is_none()),
-                compact_revision: status.compact_revision.0,
-                keys: status.keys,
-                size_bytes: status.db_size_bytes,
-                in_use_bytes: status.db_size_in_use_bytes,
-                quota_bytes: status.quota_bytes,
-                needs_compaction: self.needs_compaction.load(Ordering::Relaxed),
+                ..self.store_report(status)
             },
             reads: summary.reads,
             writes: summary.writes,
@@ -154,6 +181,16 @@ impl StatusSource {
             backup: backups.of(founding).cloned(),
         }
     }
+}
+
+/// Returns the next step for a member that lacks space. It does not know the sizes and the quotas of its peers, so it
+/// leaves the decision to disarm the alarm to `kontiki status`.
+fn space_advice(own: &MemberSpace, has_alarm: bool, has_peers: bool) -> Option<String> {
+    if has_alarm && has_peers && !own.lacks_room() && !own.is_disk_full {
+        return Some("This member has room. Next, run `kontiki status`, which checks the others.".into());
+    }
+    let step = next_step(std::slice::from_ref(own), has_alarm);
+    step.or_else(|| own.store.remedy.map(|_| free_space(&own.store)))
 }
 
 /// Returns whether the member `id` has reported that it is repairing or verifying its data. Members in their trial after

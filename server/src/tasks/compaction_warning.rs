@@ -1,4 +1,4 @@
-//! Warns that the history is not being compacted, well before the store reaches its quota and raises the NOSPACE alarm.
+//! Warns that the history is not being compacted, well before the store reaches its quota.
 //!
 //! As in etcd, automatic compaction is off by default. That is right for Kubernetes, whose API server compacts every
 //! five minutes, so a missing flag is no reason to warn. A member warns if all of the following are true:
@@ -23,6 +23,7 @@ use crate::config::AutoCompaction;
 use crate::context::ThreadContext;
 use crate::http::StatusSource;
 use crate::telemetry::rate_limit::LogRateLimiter;
+use crate::telemetry::space::{count_versions, has_many_old_versions};
 
 /// The time for which one compaction counts as evidence of regular ones. It covers an hourly schedule.
 const RECENT_COMPACTION: Duration = Duration::from_secs(2 * 3600);
@@ -60,11 +61,6 @@ pub(super) fn has_short_period(config: AutoCompaction) -> bool {
 /// Returns whether a store takes at least half of its quota. A quota that is not positive is disabled.
 fn is_half_full(size_bytes: u64, quota_bytes: i64) -> bool {
     quota_bytes > 0 && size_bytes >= quota_bytes as u64 / 2
-}
-
-/// Returns whether more than a fifth of the stored `versions` are not the current version of one of the `keys`.
-fn has_many_old_versions(versions: u64, keys: u64) -> bool {
-    versions.saturating_sub(keys) > versions / 5
 }
 
 /// Returns whether a store that has some old versions takes at least three quarters of its quota, which is positive.
@@ -105,8 +101,7 @@ impl CompactionWarning {
         if self.limiter.check(now, ()).is_none() {
             return;
         }
-        let chunks = store.history().records().chunks();
-        let versions = chunks.map(|chunk| u64::from(chunk.records - chunk.obsolete)).sum();
+        let versions = count_versions(replica);
         let keys = store.published_root().live;
         let needs_compaction = has_many_old_versions(versions, keys)
             || is_nearly_full_with_old_versions(size_bytes, quota_bytes, versions, keys);
@@ -114,7 +109,7 @@ impl CompactionWarning {
         if needs_compaction {
             context.log.warn(
                 &format!(
-                    "the history is not being compacted, and the cluster will reject writes when it reaches the quota. \
+                    "the history is not being compacted, and the writes that fill the quota will be refused. \
                      {BEFORE_COMPACTION_ADVICE}. Then set or shorten --auto-compaction-retention on every member, for \
                      example to 1h. If most of the data is current, raise --quota-backend-bytes or delete keys"
                 ),

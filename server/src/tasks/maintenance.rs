@@ -1,7 +1,7 @@
 //! The task that runs automatic compactions or warns about their absence, and logs when any compaction has finished.
 //!
 //! A compaction takes effect as soon as it is applied, but its space is reclaimed gradually in the
-//! background. It counts as finished when that is complete.
+//! background. It counts as finished when that is complete. The task also drives `filler_log`.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use engine::types::Revision;
 
 use super::auto_compaction::{Compactor, CompactorInput};
 use super::compaction_warning::{CompactionWarning, has_short_period};
+use super::filler_log::FillerLog;
 use crate::config::AutoCompaction;
 use crate::context::ThreadContext;
 use crate::http::StatusSource;
@@ -32,7 +33,8 @@ pub(crate) async fn run(
     let mut compactor = Compactor::new(config, Instant::now(), input().revision);
     let last_finished = context.state.borrow().store.store().published_state().compacted;
     let mut progress = CompactionProgress { last_finished, in_progress: None };
-    let mut warning = CompactionWarning::new(status);
+    let mut warning = CompactionWarning::new(Arc::clone(&status));
+    let mut fillers = FillerLog::new();
     loop {
         context.next_tick().await;
         if let Some(revision) = compactor.poll(Instant::now(), input(), &context.log) {
@@ -48,6 +50,7 @@ pub(crate) async fn run(
         if !has_short_period(config) {
             warning.check(Instant::now(), &context);
         }
+        fillers.check(Instant::now(), &context, &status);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Components that run on the replica thread beside its event loop.
 //!
 //! - `compaction_warning` warns that the history is not being compacted.
+//! - `filler_log` logs which prefixes are refused because they have filled the quota.
 //! - `free_space` reports the free disk space to the replica.
 //! - `maintenance` runs the automatic compactions that `auto_compaction` schedules.
 //! - `monitor` derives log messages and the status value from the replica's state.
@@ -10,6 +11,7 @@
 
 mod auto_compaction;
 mod compaction_warning;
+mod filler_log;
 pub(crate) mod free_space;
 pub(crate) mod maintenance;
 mod monitor;

@@ -14,6 +14,7 @@ pub(crate) mod metrics;
 pub(crate) mod rate_limit;
 pub(crate) mod repairs;
 pub(crate) mod slow_requests;
+pub(crate) mod space;
 pub(crate) mod status;
 pub(crate) mod tracing;
 pub(crate) mod transfers;

@@ -12,6 +12,8 @@ use service::Dispatcher;
 use service::http::status::DataLoss;
 use service::rpc::health_report;
 
+use super::space::SpaceStatus;
+
 /// The state of the member at one moment.
 ///
 /// The value is captured on demand, so keeping it current costs nothing per request. Its readers need no
@@ -82,6 +84,7 @@ pub(crate) struct ReplicaStatus {
     pub db_size_in_use_bytes: u64,
     /// The storage quota, or `None` if there is none.
     pub quota_bytes: Option<i64>,
+    pub space: SpaceStatus,
     pub scrub: ScrubStatus,
     /// The bytes that cache misses have read from the history, by purpose.
     pub read_bytes: ReadBytes,
@@ -128,6 +131,7 @@ impl ReplicaStatus {
         let (root, state) = (store.published_root(), store.published_state());
         let stats = replica.stats();
         let leases = replica.leases().lessor().stats();
+        let quota_bytes = Some(dispatcher.config().quota_bytes).filter(|quota| *quota > 0);
         ReplicaStatus {
             cluster_id: replica.config().cluster,
             member_id: replica.member(),
@@ -167,7 +171,8 @@ impl ReplicaStatus {
             compacted_keys: store.reclaim_state().stats().obsolete_records,
             db_size_bytes: store.db_size(),
             db_size_in_use_bytes: store.db_size_in_use(),
-            quota_bytes: Some(dispatcher.config().quota_bytes).filter(|quota| *quota > 0),
+            quota_bytes,
+            space: SpaceStatus::capture(replica, quota_bytes),
             scrub: stats.scrub,
             read_bytes: stats.read_bytes,
             defragments_in_flight: dispatcher.stats().pending_defragments,

@@ -38,6 +38,7 @@ mod compaction;
 mod keys;
 mod lost_data;
 mod members;
+mod reserve;
 mod security;
 mod split;
 mod terminal;

@@ -52,6 +52,11 @@ impl Growth {
         self.live_bytes + self.superseded.total()
     }
 
+    /// Returns the part of [`Growth::bytes`] that a compaction would free.
+    pub(crate) fn superseded_bytes(&self) -> u64 {
+        self.superseded.total()
+    }
+
     /// Returns the size of the largest write that has been counted.
     pub(crate) fn largest_write_bytes(&self) -> u64 {
         self.largest_write_bytes

@@ -93,6 +93,8 @@ pub struct Filler<'a> {
     pub kind: WriteKind,
     /// The space that they have taken since the store came close to its quota, in bytes.
     pub growth_bytes: u64,
+    /// The part of `growth_bytes` that a compaction would free.
+    pub superseded_bytes: u64,
 }
 
 /// Returns the fillers, largest first. These are the writers whose largest write so far would not be admitted again.
@@ -102,7 +104,12 @@ pub(super) fn fillers<'a>(quota: &StorageQuota, store: &'a WritableStore) -> Vec
     for (prefix, kind, growth) in store.growth().iter().filter(|(_, _, growth)| growth.bytes() > 0) {
         let cost_bytes = growth.largest_write_bytes() + crate::apply::quota::PUT_OVERHEAD;
         if quota.needed_room_bytes(cost_bytes, growth.bytes()) > room {
-            fillers.push(Filler { prefix, kind, growth_bytes: growth.bytes() });
+            fillers.push(Filler {
+                prefix,
+                kind,
+                growth_bytes: growth.bytes(),
+                superseded_bytes: growth.superseded_bytes(),
+            });
         }
     }
     fillers.sort_by_key(|filler| std::cmp::Reverse(filler.growth_bytes));

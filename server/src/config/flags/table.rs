@@ -141,8 +141,9 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("memory-mlock", Bool, "false", Supported,
             "Lock the index in memory so that it cannot be swapped out. The values of keys are not locked."),
         define("quota-backend-bytes", Int, "0", Supported,
-            "Data size, in bytes, at which the NOSPACE alarm is raised and writes are rejected. 0 means 2 \
-             GiB, and a negative value disables the quota."),
+            "Data size, in bytes, at which the writes that have filled the store are refused. \
+             Others may add a fifth before the NOSPACE alarm is raised. 0 means 2 GiB, \
+             and a negative value disables the quota."),
         define("backend-bbolt-freelist-type", Text, "map", NO_BBOLT,
             "Type of bbolt's free list: map or array."),
         define("backend-batch-interval", Duration, "0s", NO_BBOLT,

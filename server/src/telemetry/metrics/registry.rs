@@ -379,6 +379,9 @@ metrics! {
              completed since the member started.";
         quota_backend_bytes: OptionalGauge, "etcd_server_quota_backend_bytes",
             "Storage quota in bytes. Omitted if there is no quota.";
+        refused_prefixes: OptionalGauge, "kontiki_quota_refused_prefixes",
+            "Number of prefixes whose writes this member refuses because they have filled the quota. Creations and \
+             updates count separately. The log and kontiki status name them.";
         db_total_size: OptionalGauge, "etcd_mvcc_db_total_size_in_bytes",
             "Size of the database in bytes, including compacted data that has not been reclaimed yet.";
         db_in_use_size: OptionalGauge, "etcd_mvcc_db_total_size_in_use_in_bytes",
@@ -549,6 +552,7 @@ impl Metrics {
         self.db_total_size.set(status.db_size_bytes as f64);
         self.db_in_use_size.set(status.db_size_in_use_bytes as f64);
         self.quota_backend_bytes.set_or_omit(status.quota_bytes.map(|bytes| bytes as f64));
+        self.refused_prefixes.set(status.space.fillers.len() as f64);
         self.shedding.set_flag(status.shedding.is_some());
         self.defragments_in_flight.set(status.defragments_in_flight as f64);
         self.purge_in_progress.set_flag(status.is_purging);

@@ -19,6 +19,7 @@
 //! the files of the page are served to any origin, so that a link from another member's page works.
 
 mod assets;
+pub mod space;
 #[cfg(test)]
 pub(crate) mod tests;
 

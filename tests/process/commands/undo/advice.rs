@@ -44,7 +44,7 @@ fn keys_that_do_not_fit_twice_come_back_after_making_room(tools: &Tools, binary:
     let setup @ Setup { shell, .. } = &Setup::start(tools, binary, &["--quota-backend-bytes=33554432"])?;
     setup.put_all((0..170).map(|number| format!("k{number}")), &"v".repeat(100_000))?;
     setup.run(&["del k --prefix"])?;
-    let refusal = shell.kontiki("undo --prefix k --yes")?.fails_with("too close to the NOSPACE alarm");
+    let refusal = shell.kontiki("undo --prefix k --yes")?.fails_with("too close to the quota");
     // The compaction must not reach a revision that the snapshot might lack.
     setup.run(&["put other 1"])?;
     let from = make_room(setup, &refusal)?;

@@ -373,7 +373,7 @@ fn restore_stops_before_the_quota_and_after_a_signal(tools: &Tools, binary: &Bin
     let setup @ Setup { shell, server, .. } =
         &Setup::start(tools, binary, &["--quota-backend-bytes=4000000", "--max-txn-ops=8"])?;
     for flags in ["--prefix b", "--prefix b --dry-run"] {
-        shell.kontiki(&format!("{restore} {flags}"))?.fails_with("too close to the NOSPACE alarm");
+        shell.kontiki(&format!("{restore} {flags}"))?.fails_with("too close to the quota");
     }
     shell.kontiki(&format!("{restore} --prefix b --dry-run --ignore-quota"))?.succeeds();
     assert_eq!(shell.revision()?, 1);
@@ -406,7 +406,7 @@ fn restore_stops_before_the_quota_and_after_a_signal(tools: &Tools, binary: &Bin
     let release = holds.recv_timeout(HANG_TIMEOUT)?;
     setup.put_all((0..24).map(|number| format!("other{number}")), &"v".repeat(100_000))?;
     drop((release, holds));
-    Outcome::new(&restore, child.wait_with_output()?).exits_partially_with("too close to the NOSPACE alarm");
+    Outcome::new(&restore, child.wait_with_output()?).exits_partially_with("too close to the quota");
     setup.run(&["put other 1"])
 }
 

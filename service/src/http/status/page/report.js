@@ -17,12 +17,7 @@ const USAGE_ROWS_MAX = 8;
 const BEFORE_COMPACTION =
   'A compaction discards deleted keys and old values for good, so first save them with "etcdctl snapshot save NEW_FILE".';
 
-const QUOTA_ADVICE = `Raise the quota, or compact the history. ${BEFORE_COMPACTION}`;
-
-const ALARM_ADVICE = {
-  NOSPACE: `The cluster rejects writes. ${QUOTA_ADVICE} If a disk is full, free space on it. Then disarm the alarm.`,
-  CORRUPT: 'The data of this member differs from that of the others. Replace the member.',
-};
+const CORRUPT_ADVICE = 'The data of this member differs from that of the others. Replace the member.';
 
 const RECOVER = 'Run "kontiki recover --help", and follow "Restore the cluster" in the disaster recovery guide.';
 
@@ -85,6 +80,25 @@ function dataFindings(report) {
   return found;
 }
 
+/** Returns the line of the banner about the quota, if there is one. The member has chosen the advice. */
+function quotaFindings(report) {
+  const { store, alarms, name } = report;
+  const quotaUsed = `${Math.floor(100 * quotaRatio(report))}% of the quota is used`;
+  const hasAlarm = alarms.some(alarm => alarm.kind === 'NOSPACE');
+  if (store.fillers?.length > 0) {
+    const writes = new Intl.ListFormat('en').format(new Set(store.fillers.map(filler => filler.writes)));
+    if (hasAlarm) return [['warning', `The store has grown most through ${writes}.`, `${quotaUsed}.`]];
+    return [['critical', `${name} refuses ${writes}.`, `They have filled the quota. Other writes continue. ${store.advice}`]];
+  }
+  if (hasAlarm) return [];
+  if (store.needs_compaction) {
+    const advice = `${BEFORE_COMPACTION} Then set or shorten --auto-compaction-retention on every member, for ` +
+      'example to 1h. If most of the data is current, raise the quota or delete keys.';
+    return [['warning', `The history is not being compacted, and ${quotaUsed}.`, advice]];
+  }
+  return quotaRatio(report) >= QUOTA_WARNING_RATIO ? [['warning', `${quotaUsed}.`, store.advice ?? '']] : [];
+}
+
 /** Returns the lines of the banner as [style, headline, detail], with the most serious first. */
 export function findings(report) {
   const { raft, members, name } = report;
@@ -96,11 +110,13 @@ export function findings(report) {
     found.push(['critical', 'No leader.', `Writes and linearizable reads fail. ${reach} ${NO_LEADER_ADVICE}`]);
   }
   for (const { kind, member_id } of report.alarms) {
-    found.push(['critical', `${kind} alarm on ${nameOf(report, member_id)}.`, ALARM_ADVICE[kind] ?? '']);
+    const advice = { NOSPACE: `The cluster rejects writes. ${report.store.advice ?? ''}`, CORRUPT: CORRUPT_ADVICE };
+    found.push(['critical', `${kind} alarm on ${nameOf(report, member_id)}.`, advice[kind] ?? '']);
   }
   for (const { id, stuck } of members) {
     if (stuck) found.push(['critical', `${nameOf(report, id)} is stuck: ${stuck.description}.`, stuck.remedy]);
   }
+  found.push(...quotaFindings(report));
   if (report.shedding) {
     found.push(['warning', `${name} sends its clients elsewhere.`, 'It refuses calls until it has caught up.']);
   }
@@ -124,14 +140,6 @@ export function findings(report) {
     } else if (is_connected && lag_entries >= LAG_WARNING_ENTRIES) {
       found.push(['warning', `${nameOf(report, id)} is behind.`, `It lacks ${number(lag_entries)} committed entries.`]);
     }
-  }
-  const quotaUsed = `${Math.floor(100 * quotaRatio(report))}% of the quota is used`;
-  if (report.store.needs_compaction) {
-    const advice = `${BEFORE_COMPACTION} Then set or shorten --auto-compaction-retention on every member, for ` +
-      'example to 1h. If most of the data is current, raise the quota or delete keys.';
-    found.push(['warning', `The history is not being compacted, and ${quotaUsed}.`, advice]);
-  } else if (quotaRatio(report) >= QUOTA_WARNING_RATIO) {
-    found.push(['warning', `${quotaUsed}.`, QUOTA_ADVICE]);
   }
   if (report.backup && backupAgeMs(report) >= BACKUP_WARNING_MS) {
     found.push(['warning', `The backup is ${duration(backupAgeMs(report))} old.`, 'Check the backup process.']);
