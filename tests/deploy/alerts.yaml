@@ -110,6 +110,23 @@ tests:
               summary: a uses 85% of its quota.
               runbook: docs/guides/full-disk.md#free-space-in-the-database
 
+  - name: refused writes are reported at once, and through the pause after a compaction
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_quota_refused_prefixes{job="kontiki", instance="a"}', values: 0 1 0x15}
+      - {series: 'kontiki_quota_refused_prefixes{job="kontiki", instance="b"}', values: 0x17}
+    alert_rule_test:
+      - {alertname: KontikiWritesRefused, eval_time: 0m}
+      - alertname: KontikiWritesRefused
+        eval_time: 1m
+        exp_alerts: &writes_refused
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: kontiki refuses the writes that have filled its quota. Run kontiki status to see their prefix.
+              runbook: docs/guides/full-disk.md#free-space-in-the-database
+      - {alertname: KontikiWritesRefused, eval_time: 9m, exp_alerts: *writes_refused}
+      - {alertname: KontikiWritesRefused, eval_time: 12m}
+
   - name: each alarm is reported once, until it is disarmed
     interval: 1m
     input_series:

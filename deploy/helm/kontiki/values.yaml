@@ -17,10 +17,11 @@ members: 3
 # The DNS domain of the Kubernetes cluster. It cannot be changed after the installation.
 clusterDomain: cluster.local
 
-# The storage quota in bytes. The volume should be four times as large.
+# The storage quota in bytes. A full store can exceed it by a reserve of a fifth. The volume should be four times as large
+# as the quota, which includes that reserve. Size the memory for the keys that fit into both.
 quotaBytes: 2147483648
 
-# How much history is kept. Keep this also under kube-apiserver, which cannot compact a full store itself.
+# How much history is kept. Keep this also under kube-apiserver, which cannot compact during a NOSPACE alarm.
 autoCompactionRetention: 1h
 
 # Further server flags, such as --metrics=extensive.

@@ -84,6 +84,14 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."
           runbook: docs/guides/full-disk.md#free-space-in-the-database
 
+      # Each compaction admits a client that rewrites keys in a loop for a while. The window spans those pauses.
+      - alert: KontikiWritesRefused
+        expr: max by (job) (max_over_time(kontiki_quota_refused_prefixes{job="kontiki"}[10m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses the writes that have filled its quota. Run kontiki status to see their prefix."
+          runbook: docs/guides/full-disk.md#free-space-in-the-database
+
       - alert: KontikiNoSpaceAlarm
         expr: max by (job) (etcd_debugging_server_alarms{job="kontiki", alarm_type="NOSPACE"}) == 1
         labels: {severity: critical}
