@@ -132,15 +132,25 @@ impl Data {
     }
 
     /// Deletes two thirds of the keys and compacts, which makes reclaim start a second history segment.
-    ///
-    /// Each of the members at `addresses` gets a physical compaction, and thus finishes its reclaim. `Defragment` would
-    /// also purge the first segment, which the older copies of the directories must share with the newer ones.
     pub(super) fn delete_and_compact(&mut self, addresses: &[SocketAddr]) -> Result<()> {
         for number in (0..KEYS).filter(|number| number % 3 != 0) {
             self.write(addresses[0], &key(number), None, 0)?;
         }
         self.compacted = self.revision() - addresses.len() as i64;
+        self.finish_reclaim(addresses)
+    }
+
+    /// Makes each of the members at `addresses` finish its reclaim and store the hash parts of its finished chunks.
+    ///
+    /// A member that starts without those parts reads their chunks in order to hash them. It would then serve from
+    /// its copy in memory, and no read would find damage to the file.
+    ///
+    /// Each member gets a physical compaction of one more revision. `Defragment` would also purge the first segment,
+    /// which the older copies of the directories must share with the newer ones.
+    pub(super) fn finish_reclaim(&mut self, addresses: &[SocketAddr]) -> Result<()> {
         for &address in addresses {
+            // The compaction waits only for the parts of the chunks that are in memory, and a hash loads the others.
+            self.hash(address)?;
             self.compacted += 1;
             retry("compact", address, |client| {
                 let is_repeated = |status: &Status| status.message.contains("compacted");

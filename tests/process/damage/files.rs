@@ -118,6 +118,17 @@ pub(super) fn remove_free_segments(dir: &Path) -> io::Result<()> {
     segments.take_while(|path| !is_listed(&image, path)).try_for_each(|path| fs::remove_file(dir.join(path)))
 }
 
+/// Overwrites the values of [`Part::HistoryOld`] that recycled WAL files of the stopped member in `dir` still hold.
+/// Whether there are any depends on timing, and a salvage would rebuild a damaged record from them.
+pub(super) fn spoil_recycled_values(dir: &Path) -> io::Result<()> {
+    let image = Image::capture(dir)?;
+    for (path, contents) in image.files().filter(|(path, _)| path.starts_with("log")) {
+        let file = File::options().write(true).open(dir.join(path))?;
+        contents.find(Phase::Unchanged.tag()).try_for_each(|at| file.write_all_at(b"-", at))?;
+    }
+    Ok(())
+}
+
 /// Returns the place of `part` in `image`, or `None` if there is no such part.
 pub(super) fn locate(image: &Image, part: Part) -> Option<Location> {
     let files = |kind| image.files().filter(move |(path, _)| FileKind::of(path) == Some(kind));

@@ -8,7 +8,7 @@ use kontiki_tests::harness::server::Binary;
 
 use super::ATTEMPTS_MAX;
 use super::data::{Data, Phase};
-use super::files::{check_kinds, locate, remove_free_segments, wal_segments};
+use super::files::{check_kinds, locate, remove_free_segments, spoil_recycled_values, wal_segments};
 use super::image::Image;
 use super::members::Members;
 use super::table::Part;
@@ -62,6 +62,7 @@ impl Template {
     fn populate(binary: &Binary, count: usize) -> Result<Template> {
         let mut members = Members::new(binary, count)?;
         let (mut data, address) = (Data::default(), members.client(0));
+        let addresses: Vec<_> = (0..count).map(|member| members.client(member)).collect();
         let capture = |members: &Members| -> io::Result<Vec<Image>> {
             (0..count).map(|member| Image::capture(&members.member_dir(member))).collect()
         };
@@ -75,14 +76,19 @@ impl Template {
         let older_images = capture(&members)?;
 
         members.start_all(FLAGS)?;
-        data.delete_and_compact(&(0..count).map(|member| members.client(member)).collect::<Vec<_>>())?;
+        data.delete_and_compact(&addresses)?;
         stop(&mut members, &data)?;
         for _ in 0..2 {
             members.start_all(FLAGS)?;
             data.write_versions(address, Phase::Checkpointed, WRITES_PER_RUN)?;
+            // These compactions pass only writes that create keys, so they leave nothing to rewrite.
+            data.finish_reclaim(&addresses)?;
             stop(&mut members, &data)?;
         }
-        (0..count).try_for_each(|member| remove_free_segments(&members.member_dir(member)))?;
+        for dir in (0..count).map(|member| members.member_dir(member)) {
+            remove_free_segments(&dir)?;
+            spoil_recycled_values(&dir)?;
+        }
         let images = capture(&members)?;
         images.iter().chain(&older_images).try_for_each(check_kinds)?;
         Ok(Template { data, images, older_images })
