@@ -362,8 +362,10 @@ mod tests {
             assert_eq!(check("ann", b"hash", revision), user("ann", revision));
             let refusal =
                 if revision > 4 { Ok(AuthnResult::NeedsReadIndex) } else { Err(ApiError::InvalidAuthToken) };
-            assert_eq!(check("ann", b"other", revision), refusal);
             assert_eq!(check("deleted", b"hash", revision), refusal);
+            // At the token's own auth revision, another hash is that of the same password on another member.
+            let expected = if revision == 4 { user("ann", 4) } else { refusal };
+            assert_eq!(check("ann", b"other", revision), expected);
         }
     }
 

@@ -67,6 +67,9 @@ pub struct Claims {
 impl Claims {
     /// Returns whether the token is valid for the password that its user has at `auth_revision`. `current` computes the
     /// ID of that password, and is called only once for each auth revision at which the token is valid.
+    ///
+    /// No password has changed while the auth revision is the token's own, so any ID will do then. Members can differ in
+    /// it, because etcd 3.4 and older hashed a new password on each member, with a salt of its own.
     #[inline]
     pub(crate) fn matches_password(
         &self,
@@ -74,7 +77,8 @@ impl Claims {
         current: impl FnOnce() -> Option<PasswordId>,
     ) -> bool {
         let is_known = self.password.is_none() || self.password_confirmed_at.get() == Some(auth_revision);
-        let matches = is_known || self.password == current();
+        let matches = is_known
+            || current().is_some_and(|id| self.password == Some(id) || self.revision == auth_revision);
         self.password_confirmed_at.set(matches.then_some(auth_revision));
         matches
     }

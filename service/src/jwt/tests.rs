@@ -214,6 +214,15 @@ fn password_is_compared_once_for_each_auth_revision() {
 }
 
 #[test]
+fn member_with_another_salt_accepts_a_token_until_the_auth_revision_changes() {
+    let mut verifier = verifier("sign-method=HS256,priv-key=secret");
+    let token = verifier.jwt.sign("ann", PASSWORD, 7, 1000).unwrap();
+    let claims = verifier.verify(&token, 1000).unwrap();
+    let matches = |revision| claims.matches_password(revision, || Some(PasswordId([2; 16])));
+    assert_eq!([6, 7, 8].map(matches), [false, true, false]);
+}
+
+#[test]
 fn token_of_another_issuer_does_not_depend_on_the_password() {
     let mut verifier = verifier("sign-method=HS256,priv-key=secret");
     let claims = verifier.verify(section("HS256.token").unwrap().trim(), 1000).unwrap();
