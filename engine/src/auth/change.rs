@@ -64,7 +64,9 @@ impl Auth {
         match request {
             Status => return read(AuthResponse::Status(self.enabled, self.revision)),
             Authenticate(name, token_prefix, hash) => {
-                if self.password_hash(name)? != *hash {
+                // etcd 3.4 and older hashed a password on each member, so an unchanged one may have another hash here.
+                let is_unchanged = principal == Principal::User(name, self.revision);
+                if self.password_hash(name)? != *hash && !is_unchanged {
                     return Err(ApiError::AuthFailed);
                 }
                 return read(AuthResponse::Token((*token_prefix).to_owned(), (*name).to_owned()));

@@ -12,7 +12,8 @@ pub enum AuthRequest<'a> {
     /// Returns whether authentication is enabled, and the auth revision.
     Status,
     /// Issues a token. The fields are the user name, the random prefix of the token, and the hash against
-    /// which the password was verified. The request fails if the user's hash has changed since then.
+    /// which the password was verified. The request fails if the user has another hash, unless its principal shows
+    /// that the auth revision has not changed since then.
     Authenticate(&'a str, &'a str, &'a [u8]),
     /// Adds a user. The fields are the name, the password hash and the `no_password` option.
     UserAdd(&'a [u8], &'a [u8], bool),

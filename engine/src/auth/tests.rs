@@ -148,6 +148,9 @@ fn invalid_requests_get_etcds_errors() {
     check(&on, Principal::Anonymous, Authenticate("eve", "", b""), ApiError::AuthFailed);
     check(&on, Principal::Anonymous, Authenticate("root", "", b"an older hash"), ApiError::AuthFailed);
     assert!(on.execute(Principal::Anonymous, &Authenticate("root", "letters", b"hash")).is_ok());
+    let with_another_salt = || Authenticate("root", "letters", b"the hash of another member");
+    assert!(on.execute(Principal::User("root", on.revision), &with_another_salt()).is_ok());
+    check(&on, Principal::User("root", on.revision - 1), with_another_salt(), ApiError::AuthFailed);
     assert!(on.execute(Principal::User("ann", 12), &UserGet(b"ann")).is_ok());
     assert!(on.execute(Principal::User("ann", 12), &RoleGet(b"some")).is_ok());
 }

@@ -482,10 +482,12 @@ impl CallRunner<'_> {
         let Step { now, call_key, message, stage, .. } = step;
         let calls = &mut self.resources.calls;
         let request;
+        let mut proposer = caller.principal();
         let write = match submission {
             Submission::Write(write) => write,
             Submission::Auth(owned) => {
                 request = owned;
+                proposer = request.login_principal().unwrap_or(proposer);
                 Write::Auth(request.request())
             }
             Submission::MoveLeader(to) => {
@@ -536,7 +538,7 @@ impl CallRunner<'_> {
             _ => ReplyKind::Write(charges),
         };
         let proposed = calls.wait(Wait::Outcome(call_key, kind), |id| {
-            replica.writes_mut().propose_as(now, id, caller.principal(), &write, message.len())
+            replica.writes_mut().propose_as(now, id, proposer, &write, message.len())
         });
         if let Err(error) = proposed {
             return Some(error.into());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use engine::auth::{Access, AuthRequest, AuthResponse, Permission};
+use engine::auth::{Access, AuthRequest, AuthResponse, Permission, Principal};
 use engine::error::ApiError;
 use engine::replica::Replica;
 use net::grpc::Code;
@@ -63,7 +63,7 @@ pub(super) fn handle(
         revision: replica.auth().revision,
         unix_seconds: context.config.clock.unix_seconds(context.now),
     });
-    let request = Box::new(request.with_hash(&hash));
+    let request = Box::new(request.with_hash(&hash, replica.auth().revision));
     Ok(Action::Defer(Job::Password(request, Box::new(PasswordWork { password, hash: Some(hash), token }))))
 }
 
@@ -154,6 +154,8 @@ pub struct OwnedAuthRequest {
     range_end: Vec<u8>,
     /// For `Authenticate`, the hash that the password is verified against.
     hash: Vec<u8>,
+    /// The auth revision at which the user had `hash`, once that is recorded.
+    hash_revision: Option<u64>,
     no_password: bool,
     permission: Option<Permission>,
     /// The plain-text password, if it must be hashed or verified before the request is proposed.
@@ -173,6 +175,7 @@ pub fn decode(method: Method, message: &[u8]) -> Result<OwnedAuthRequest, RpcErr
         argument: Vec::new(),
         range_end: Vec::new(),
         hash: Vec::new(),
+        hash_revision: None,
         no_password: false,
         permission: None,
         password: None,
@@ -243,9 +246,14 @@ impl OwnedAuthRequest {
         str::from_utf8(&self.name).unwrap_or_default()
     }
 
-    /// Records the hash that the password is verified against.
-    pub fn with_hash(self, hash: &[u8]) -> OwnedAuthRequest {
-        OwnedAuthRequest { hash: hash.to_vec(), ..self }
+    /// Records the hash that the password is verified against, and the auth `revision` at which it was read.
+    pub fn with_hash(self, hash: &[u8], revision: u64) -> OwnedAuthRequest {
+        OwnedAuthRequest { hash: hash.to_vec(), hash_revision: Some(revision), ..self }
+    }
+
+    /// Returns the user on whose behalf a login is proposed, or `None` for any other request.
+    pub fn login_principal(&self) -> Option<Principal<'_>> {
+        self.hash_revision.map(|revision| Principal::User(self.login_name(), revision))
     }
 
     /// Replaces the plain-text password with the result of processing it: the hash of a new password, or the
