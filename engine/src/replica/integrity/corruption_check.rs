@@ -181,9 +181,9 @@ impl CorruptionChecker {
         self.tasks.values().map(|hash| hash.task.pin()).min()
     }
 
-    /// Returns whether `hash` is the last one that this process has computed for `member`, for the request `request_id`.
-    pub(crate) fn has_answered(&self, member: MemberId, request_id: u64, hash: KvHash) -> bool {
-        self.computed.get(&member) == Some(&(request_id, hash))
+    /// Returns the last hash that this process has computed for `member`, if that was for the request `request_id`.
+    pub(crate) fn answer_to(&self, member: MemberId, request_id: u64) -> Option<KvHash> {
+        self.computed.get(&member).filter(|(id, _)| *id == request_id).map(|(_, hash)| *hash)
     }
 
     /// Runs one slice of a requested hash, and sends the response if that completes it.
@@ -368,8 +368,8 @@ impl CorruptionChecker {
 
     /// Returns the state of the hash for a request of `member`, if it has been begun.
     fn state_of(&self, member: MemberId, request_id: u64) -> Option<HashState> {
-        if let Some((_, hash)) = self.computed.get(&member).filter(|(id, _)| *id == request_id) {
-            return Some(HashState::Ready(*hash));
+        if let Some(hash) = self.answer_to(member, request_id) {
+            return Some(HashState::Ready(hash));
         }
         self.tasks.get(&member).filter(|hash| hash.request_id == request_id).map(|_| HashState::Pending)
     }

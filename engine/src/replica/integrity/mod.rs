@@ -216,7 +216,7 @@ impl Integrity {
             HashBody::Request(subject) => {
                 checker.on_request(from, request_id, subject, &shared.store, hasher, &mut shared.outbox);
             }
-            HashBody::Response(hash) if checker.has_answered(from, !request_id, hash) => {
+            HashBody::Response(hash) if checker.answer_to(from, !request_id) == Some(hash) => {
                 if shared.config.compares_at_startup {
                     startup_check.on_outvoted();
                 }
@@ -225,6 +225,9 @@ impl Integrity {
                 verification.on_hash(request_id, hash);
                 startup_check.on_response(from, request_id, Some(hash));
                 checker.on_response(from, request_id, Some(hash));
+            }
+            HashBody::Compacted if checker.answer_to(from, !request_id).is_some() => {
+                startup_check.on_invited(from, !request_id);
             }
             HashBody::Compacted => {
                 startup_check.on_response(from, request_id, None);

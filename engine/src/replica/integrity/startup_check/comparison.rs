@@ -10,7 +10,9 @@
 //! members that apply the same log, however far one of them lags.
 //!
 //! A compaction revision is never evidence, because it changes no key. A member can hash relative to any compaction from
-//! its own on, so of two members, the one that has compacted less can always compare. The other one tries again later.
+//! its own on, so of two members, the one that has compacted less can always compare. The other one *invites* it to, because
+//! it may not have restarted, and tries again after its own next compaction. The invitation is the response
+//! [`HashBody::Compacted`] under the complement of the request's ID.
 
 use std::time::Instant;
 
@@ -74,6 +76,14 @@ struct Baseline {
     has_inherited_entries: bool,
 }
 
+/// The invitation to compare, which has no response, and is therefore repeated for some time.
+#[derive(Debug)]
+struct Invitation {
+    request_id: u64,
+    send_at: Instant,
+    until: Instant,
+}
+
 #[derive(Debug)]
 enum Step {
     /// The next attempt begins at this time, or when the peer is reachable after it.
@@ -88,7 +98,7 @@ enum Step {
     /// The stores differ. The request is for a hash that can be compared with those of other peers.
     Differs(Answer, Option<Request>),
     /// The peer had not compacted this revision at an index at which this member had. Only another compaction helps.
-    CompactedLess(Revision),
+    CompactedLess(Revision, Invitation),
     /// The stores differ, and an alarm says so.
     Reported,
 }
@@ -100,13 +110,15 @@ pub(super) struct PeerComparison {
     step: Step,
     /// The number of attempts without a result since the peer has become reachable.
     failures: u32,
+    /// The request ID in the peer's last invitation.
+    invited_by: Option<u64>,
     /// When this member first told the peer that it is outvoted, if the peer has been reachable ever since.
     pub told_at: Option<Instant>,
 }
 
 impl PeerComparison {
     pub(super) fn new(peer: MemberId, now: Instant) -> PeerComparison {
-        PeerComparison { peer, step: Step::Due(now), failures: 0, told_at: None }
+        PeerComparison { peer, step: Step::Due(now), failures: 0, invited_by: None, told_at: None }
     }
 
     pub(super) fn is_equal(&self) -> bool {
@@ -129,7 +141,7 @@ impl PeerComparison {
             Step::Asking(..) | Step::Answered(..) | Step::Reading(..) => true,
             Step::CaughtUp(..) | Step::Hashing(..) => true,
             Step::Differs(_, request) => request.is_some(),
-            Step::Due(_) | Step::Equal(_) | Step::CompactedLess(_) | Step::Reported => false,
+            Step::Due(_) | Step::Equal(_) | Step::CompactedLess(..) | Step::Reported => false,
         }
     }
 
@@ -171,6 +183,13 @@ impl PeerComparison {
                 true
             }
             _ => false,
+        }
+    }
+
+    /// Handles the peer's invitation to compare, which it may send several times with the same `request_id`.
+    pub(super) fn on_invited(&mut self, now: Instant, request_id: u64) {
+        if self.invited_by.replace(request_id) != Some(request_id) && self.is_equal() {
+            self.repeat(now);
         }
     }
 
@@ -253,7 +272,10 @@ impl PeerComparison {
             Step::Differs(answer, Some(request)) => {
                 Step::Differs(answer, Some(request.send(self.peer, comparer)))
             }
-            Step::CompactedLess(compacted) if compacted != published.compacted => self.fail(comparer),
+            Step::CompactedLess(compacted, _) if compacted != published.compacted => self.fail(comparer),
+            Step::CompactedLess(compacted, invitation) => {
+                Step::CompactedLess(compacted, invitation.send(self.peer, comparer))
+            }
             step => step,
         };
     }
@@ -269,7 +291,9 @@ impl PeerComparison {
             }
             HashState::Ready(_) => Step::Differs(answer, None),
             HashState::Compacted if theirs.compacted.max(Revision(0)) < baseline.compacted => {
-                Step::CompactedLess(baseline.compacted)
+                let (send_at, until) = (comparer.now, comparer.now + comparer.shared.config.request_timeout);
+                let invitation = Invitation { request_id: answer.request_id, send_at, until };
+                Step::CompactedLess(baseline.compacted, invitation.send(self.peer, comparer))
             }
             HashState::Compacted => self.fail(comparer),
         }
@@ -281,6 +305,17 @@ impl PeerComparison {
         let pause = comparer.shared.config.election_timeout() * (1 << doublings);
         self.failures = self.failures.saturating_add(1);
         Step::Due(comparer.now + pause)
+    }
+}
+
+impl Invitation {
+    /// Sends the invitation to `peer`, if that is due.
+    fn send(mut self, peer: MemberId, comparer: &mut Comparer<'_>) -> Invitation {
+        if (self.send_at..self.until).contains(&comparer.now) {
+            self.send_at = comparer.now + comparer.shared.config.retry_interval();
+            comparer.shared.outbox.send_hash(peer, !self.request_id, HashBody::Compacted);
+        }
+        self
     }
 }
 

@@ -120,6 +120,15 @@ impl StartupCheck {
         self.has_input = true;
     }
 
+    /// Handles the invitation of a peer that has compacted too much to compare the hash for its request `request_id`.
+    pub(super) fn on_invited(&mut self, from: MemberId, request_id: u64) {
+        if let Phase::Comparing { since } = self.phase {
+            let peer = self.peers.entry(from).or_insert_with(|| PeerComparison::new(from, since));
+            peer.on_invited(since, request_id);
+            self.has_input = true;
+        }
+    }
+
     /// Handles the outcome of the check's read index request. A read that has failed is repeated at the next poll.
     pub(super) fn on_read(&mut self, has_succeeded: bool) {
         if !std::mem::take(&mut self.is_reading) {

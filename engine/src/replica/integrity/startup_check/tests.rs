@@ -236,15 +236,20 @@ fn member_needs_only_the_responses_of_its_peers_to_find_that_it_is_outvoted() {
 
 #[test]
 fn member_that_has_compared_long_ago_stops_when_its_peers_return_with_other_data() {
-    let mut cluster = Cluster::new("ab ab ab");
-    cluster.run_for(5);
-    let mut reverted = Cluster::new("ax ax ax").nodes;
-    for (id, node) in (0..2).zip(reverted.drain(..)) {
-        cluster.nodes[id] = node;
-        cluster.nodes[id].integrity = Integrity::new(&cluster.nodes[id].shared.config, 77 << id, cluster.now);
+    let cases =
+        [("ab", "ax", vec![3]), ("ab|", "ax", vec![3]), ("ab", "ax|", vec![3]), ("ab", "ab|", vec![])];
+    for (ours, theirs, outvoted) in cases {
+        let mut cluster = Cluster::new(&[ours; 3].join(" "));
+        cluster.run_for(5);
+        for (id, mut node) in (0..2).zip(Cluster::new(&[theirs; 3].join(" ")).nodes) {
+            node.integrity = Integrity::new(&node.shared.config, 77 << id, cluster.now);
+            cluster.nodes[id] = node;
+        }
+        cluster.request_count = 0;
+        cluster.run_for(20);
+        assert_eq!(cluster.outcome(), (outvoted, vec![]), "{ours} against {theirs}");
+        assert!(cluster.request_count <= 8, "{} requests for {ours} against {theirs}", cluster.request_count);
     }
-    cluster.run_for(20);
-    assert_eq!(cluster.outcome(), (vec![3], vec![]));
 }
 
 #[test]
