@@ -5,6 +5,7 @@ use std::time::Duration;
 use engine::replica::Config;
 use engine::types::{Member, MemberId};
 use net::pb::etcdserverpb as pb;
+use prost::Message;
 
 use super::cluster::TestCluster;
 use super::fairness::on_both_threads;
@@ -29,8 +30,27 @@ fn report(number: usize) -> pb::PutRequest {
     put(&format!("/registry/example.io/reports/{number}"), &"r".repeat(8000))
 }
 
+/// Makes a call, and lets time pass while it waits, as a refusal does for the work that follows a start.
+fn call<M: Message + Default>(
+    node: &mut Node,
+    client: usize,
+    path: &str,
+    request: &impl Message,
+) -> Result<M, CallError> {
+    let stream = node.send(client, path, request);
+    node.run_until_idle();
+    for _ in 0..50 {
+        if node.stream(client, stream).status.is_some() {
+            break;
+        }
+        node.advance_time(Duration::from_millis(100));
+        node.run_until_idle();
+    }
+    node.take_response(client, stream)
+}
+
 fn write(node: &mut Node, client: usize, request: &pb::PutRequest) -> Result<(), CallError> {
-    node.call::<pb::PutResponse>(client, PUT, request).map(drop)
+    call::<pb::PutResponse>(node, client, PUT, request).map(drop)
 }
 
 /// Makes numbered attempts until one is refused, and returns its number.
@@ -111,7 +131,7 @@ fn lease_grants_that_fill_the_store_are_refused_until_leases_are_revoked() {
     let client = node.connect(WINDOW);
     let grant = |node: &mut Node, number: usize| {
         let request = pb::LeaseGrantRequest { id: number as i64 + 1, ttl: 3600 };
-        node.call::<pb::LeaseGrantResponse>(client, GRANT, &request).map(drop)
+        call::<pb::LeaseGrantResponse>(node, client, GRANT, &request).map(drop)
     };
     let refused = fill(|number| grant(&mut node, number));
     assert_serves_others(&mut node, client);
