@@ -98,15 +98,15 @@ class Resources:
         self.count += 1
 
     def delete(self) -> None:
-        for number in range(self.count):
-            path = f"{REPORTS}/report-{number}"
-            if number == 0:
-                self.api.call("DELETE", path)
-            else:
-                # A deletion rewrites the object, so that very many of them have to wait for compactions.
-                retry(FullError, self.api.call, "DELETE", path)
-            self.api.call("PATCH", path, {"metadata": {"finalizers": None}})
+        self.delete_one(0)
+        for number in range(1, self.count):
+            # A deletion rewrites the object, so that very many of them have to wait for compactions.
+            retry(FullError, self.delete_one, number)
         self.count = 0
+
+    def delete_one(self, number: int) -> None:
+        self.api.call("DELETE", f"{REPORTS}/report-{number}")
+        self.api.call("PATCH", f"{REPORTS}/report-{number}", {"metadata": {"finalizers": None}})
 
 
 class ConfigMaps:
