@@ -197,7 +197,7 @@ impl Url {
             };
         }
         let (host, _) = split_host_port(self.authority())?;
-        let is_address = host.parse::<core::net::IpAddr>().is_ok();
+        let is_address = host.parse::<IpAddr>().is_ok();
         if host == "localhost" || is_address { Ok(()) } else { Err(UrlError::NotAnIp(self.to_string())) }
     }
 
