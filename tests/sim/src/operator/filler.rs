@@ -147,11 +147,12 @@ impl<'a> Run<'a> {
         let refusals = self.refusals;
         for request in [Request::Deletion, Request::Compaction, Request::Filler] {
             self.complete(request)?;
+            // The compaction must include the deletion, whichever member receives it.
+            self.site.require_convergence(None)?;
         }
         if self.refusals > refusals {
             return Err("the filler is refused after its keys have been deleted and compacted".to_owned());
         }
-        self.site.require_convergence(None)?;
         let terms = self.replicas().map(|replica| replica.raft().term().0).max().unwrap_or(0);
         Ok(Report { refusals, snapshots: self.site.snapshot_count, terms })
     }
