@@ -71,7 +71,8 @@ fn write_at_any_moment_after_a_crash_waits_for_the_replay_and_for_reclaim() {
 
         let client = node.reopen_with_one_client();
         (0..iterations).for_each(|_| _ = node.run_once());
-        let write = node.send(client, PUT, &put_of("b", 1));
+        // Only an overwrite waits, because overwrites are what the replay fills the database with.
+        let write = node.send(client, PUT, &put_of("a", 1));
         let is_waiting = node.open_calls() > 0;
         run_for(&mut node, 1);
         node.take_response::<pb::PutResponse>(client, write).unwrap();
