@@ -138,6 +138,12 @@ fn late_members_do_not_pass_on_a_term_if_their_commits_differ_only_in_the_index(
     old_copies::run_without_hashes(30_015_000_315).unwrap();
 }
 
+/// In this seed, the late members have not restarted, and the majority has compacted more than they have.
+#[test]
+fn late_members_compare_for_a_majority_that_cannot() {
+    old_copies::run(41_000_000_117, &mut Trace::default()).unwrap();
+}
+
 #[test]
 fn member_with_a_damaged_wal_does_not_make_an_intact_one_look_cut_off() {
     replay(30_015_000_641);
