@@ -285,11 +285,16 @@ impl Survey {
         !(self.lacks_member_list || (can_have_leader && may_have_store))
     }
 
+    /// Describes the dispute about the cluster's founding and both ways to end it, if there is one.
+    fn dispute(&self) -> Option<String> {
+        let statuses = self.members.iter().flat_map(|report| &report.status);
+        statuses.flat_map(|status| &status.errors).find_map(|text| describe_dispute(text))
+    }
+
     /// Returns the problems that concern the cluster as a whole.
     fn cluster_problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.fall.as_ref().map(RevisionFall::describe));
-        let errors = self.members.iter().flat_map(|report| &report.status).flat_map(|status| &status.errors);
-        problems.extend(errors.filter_map(|text| describe_dispute(text)).take(1));
+        problems.extend(self.dispute());
         let voters @ Voters { total, responding, working } = self.voters();
         let needed = format!("A quorum needs {} of the {total} voting members", voters.quorum());
         if self.lacks_member_list {
@@ -385,7 +390,10 @@ impl Survey {
                 self.impairment(report).is_some() || self.snapshots.contains_key(&report.member.id);
             !report.has_leader() && !is_recovering && report.role() != "unstarted"
         };
-        if self.is_split() {
+        if self.dispute().is_some() {
+            // Its description has the remedies, and neither needs a restore.
+            None
+        } else if self.is_split() {
             Some(Advice::Reunite)
         } else if self.is_beyond_repair() {
             Some(Advice::Restore)

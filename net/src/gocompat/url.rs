@@ -4,8 +4,8 @@
 //! `host:port` without a path. Input that Go's `net/url` would reject is rejected with Go's error text,
 //! because operators search for those texts.
 
+use core::net::IpAddr;
 use std::fmt;
-use std::net::IpAddr;
 
 /// The scheme of a URL, which selects the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -86,7 +86,7 @@ fn check_empty_founding(has_auth: bool) -> Result<()> {
     for (shell, text) in [(&at(&tools, &clients[..1]), separate), (&all, from_all)] {
         shell.kontiki_until("status", |status| {
             status.has_failed_with(text)
-                && status.contains(RECOVER)
+                && !status.contains(RECOVER)
                 && status.contains("etcdctl member remove")
                 && !status.contains("Repair a member")
         })?;

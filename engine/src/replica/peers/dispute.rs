@@ -36,7 +36,7 @@ pub fn dispute_advice(claimant: MemberId) -> String {
          members. To go on with the earlier data, save what has been written here with `etcdctl snapshot save NEW_FILE`, \
          stop the members that started empty, and start them with their original data directories. If those are lost, \
          follow \"Restore the cluster\" in the disaster recovery guide. To go on with the new cluster instead, run \
-         `etcdctl member remove {claimant:x}`, which leaves that member's files as they are"
+         `etcdctl member remove {claimant:x}`, which leaves that member's files as they are, and restart all clients"
     )
 }
 
