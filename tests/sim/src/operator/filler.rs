@@ -1,7 +1,7 @@
 //! One prefix fills the store, and keeps retrying, while quiet writers use other prefixes.
 //!
 //! The filler creates keys in the runs with an even seed, and rewrites a few keys in the others. It writes through all
-//! members. A run has [`ROUNDS`] rounds, each of which ends with a compaction. In every five rounds, one member is
+//! members. A run has `ROUNDS` rounds, each of which ends with a compaction. In every five rounds, one member is
 //! restarted, and one is cut off for so long that it may need a Raft snapshot. That is often the leader.
 //!
 //! - No write waits or is refused below the quota.
