@@ -404,6 +404,8 @@ impl Request {
         if self.target.starts_with("/metrics") && response.body.starts_with("# HELP") {
             normalize_metrics(response);
             response.body = "metrics".into();
+        } else if self.target == "/metrics" && response.body.is_empty() {
+            normalize_metrics(response);
         } else if self.target.starts_with("/readyz") {
             sort_lines(response);
         } else {
