@@ -40,8 +40,8 @@ pub(super) fn check() -> Result<(), ProbeError> {
 /// Lowers the storage quota to what the index can hold within the limit on address space, if there is one.
 pub(super) fn limit_quota(settings: &mut replica::Config, log: &Logger) {
     let Some(limit_bytes) = limits::address_space_bytes() else { return };
-    // The quota's reserve, a fifth of it, must fit too.
-    let bytes_max = settings.index_limits.tree_bytes_max() / 6 * 5;
+    // The quota's reserve needs no allowance, because the history takes more than that part of a store of keys.
+    let bytes_max = settings.index_limits.tree_bytes_max();
     if settings.quota_bytes.is_none_or(|quota| quota > bytes_max) {
         settings.quota_bytes = Some(bytes_max);
         log.warn(
