@@ -36,9 +36,11 @@ impl TestCluster {
         self.settle();
     }
 
+    /// Returns the notices of member 1, apart from the comparison of equal data that follows each start.
     fn take_notices(&mut self) -> Vec<Notice> {
         let replica = self.replica(MemberId(1));
-        std::iter::from_fn(|| replica.poll_notice()).collect()
+        let is_routine = |notice: &Notice| matches!(notice, Notice::DataCompared { is_equal: true, .. });
+        std::iter::from_fn(|| replica.poll_notice()).filter(|notice| !is_routine(notice)).collect()
     }
 }
 
