@@ -53,19 +53,21 @@ impl Region {
     }
 }
 
-/// Runs `flips` cases in each region, spread over about ten seeds. Returns one summary per region.
+/// Runs `flips` cases in each region, spread over several seeds. Returns one summary per region.
 pub fn bit_flips(flips: u64) -> Vec<Summary> {
     Region::ALL.iter().map(|region| flip_bits_in_region(*region, flips)).collect()
 }
 
 fn flip_bits_in_region(region: Region, flips: u64) -> Summary {
+    // A member rebuilds a damaged index in most runs, so it takes more seeds to reach one in which it must stop.
+    let seeds = if region == Region::Index { 40 } else { 10 };
     let mut total = Summary::new(region.name());
     for seed in 0.. {
         let remaining = flips - total.cases.min(flips);
         if remaining == 0 {
             break;
         }
-        total.merge(bit_flips_for_seed(region, seed, remaining.min(flips.div_ceil(10))));
+        total.merge(bit_flips_for_seed(region, seed, remaining.min(flips.div_ceil(seeds))));
     }
     total
 }
