@@ -25,7 +25,8 @@ pub(crate) fn window_start(chains: &[Chain], now: Time, retain: Duration, interv
         if pause >= rest {
             break;
         }
-        (later, rest) = (snapshot.time, rest - pause);
+        later = snapshot.time;
+        rest -= pause;
     }
     later.minus(rest).min(now.minus(retain))
 }

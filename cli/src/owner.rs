@@ -11,7 +11,7 @@ use rustix::thread::{
     set_thread_res_gid, set_thread_res_uid,
 };
 
-/// What a thread may read after [`become_owner_of`].
+/// The files that a thread may read after [`become_owner_of`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadAccess {
     /// The thread has kept its user.

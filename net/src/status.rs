@@ -222,7 +222,7 @@ pub struct StoreReport {
     /// The writes that the member refuses because they have filled the store, largest first and at most five. During
     /// the NOSPACE alarm, which stops all writes, only the largest is listed.
     pub fillers: Vec<FillerReport>,
-    /// What would shrink the store. It is `None` while the store is far from its quota.
+    /// The action that would shrink the store. It is `None` while the store is far from its quota.
     pub remedy: Option<SpaceRemedy>,
     /// The next step for the operator, as far as this member can tell, if the store is near its quota or the NOSPACE
     /// alarm is active.
@@ -240,7 +240,7 @@ pub struct FillerReport {
     pub growth_bytes: u64,
 }
 
-/// What would shrink a store.
+/// The action that would shrink a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SpaceRemedy {

@@ -143,7 +143,7 @@ pub(crate) struct MemberReport {
     pub(crate) summary: Option<HealthSummary>,
     /// The reasons why the member cannot reload its TLS files, if the client may read them.
     pub(crate) tls_reload_errors: Vec<String>,
-    /// What the status page says about the store. It is empty unless the client may read that page.
+    /// The status page's report on the store. It is empty unless the client may read that page.
     pub(crate) store: StoreReport,
     /// Whether the member has not given its status, and a peer has found that it belongs to another founding.
     pub(crate) is_of_other_founding: bool,

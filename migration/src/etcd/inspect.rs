@@ -5,14 +5,14 @@ use storage::wal::{Entry, EntryId};
 use super::entry::{ApplyLimits, Effect};
 use super::wal::EtcdLog;
 
-/// What the readers of etcd's WAL make of one segment.
+/// The results of reading one segment of etcd's WAL.
 #[derive(Debug)]
 pub struct SegmentReading {
     /// The entries that an import finds, or `None` if it considers the segment damaged.
     pub imported: Option<Vec<EntryId>>,
     /// The entries that a rehearsal finds, which takes any fault for a write in progress.
     pub followed: Vec<EntryId>,
-    /// Those of the followed entries that can be converted, in Kontiki's format.
+    /// The followed entries that can be converted, in Kontiki's format.
     pub converted: Vec<Entry>,
 }
 

@@ -36,7 +36,7 @@ pub enum ImportEvent<'a> {
     },
     /// A pass over etcd's database has begun, or is still running.
     Progress {
-        /// What the pass does, such as `checking etcd's database`.
+        /// The description of the pass, such as `checking etcd's database`.
         pass: &'static str,
         /// The bytes that the pass has read. The check of millions of keys reads the database several times.
         read_bytes: u64,

@@ -29,7 +29,7 @@ const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(5);
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_PAUSE: Duration = Duration::from_millis(500);
 
-/// What the etcd process that runs as a member says about itself.
+/// The state that the running etcd member reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberReport {
     /// It has a leader, and has written this commit index to its WAL.
@@ -54,7 +54,7 @@ pub struct Abandoned {
     report: MemberReport,
 }
 
-/// What is known about the use of a directory.
+/// The verdict on whether etcd uses a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DirectoryUse {
     /// etcd writes to it, or reports an index that it has.

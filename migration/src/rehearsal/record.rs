@@ -54,7 +54,7 @@ pub(super) struct Record {
     hard_state: (u64, u64, u64),
 }
 
-/// What a prepared store counts against the quota.
+/// The space that a prepared store counts against the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoreSize {
     pub total_bytes: u64,

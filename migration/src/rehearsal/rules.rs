@@ -63,7 +63,7 @@ pub(super) enum RecordState {
     FarBehind,
 }
 
-/// What must be made durable after a successful round.
+/// The state that must be made durable after a successful round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Save {
     Nothing,
@@ -71,7 +71,7 @@ pub(super) enum Save {
     CheckpointAndRecord,
 }
 
-/// What follows a round.
+/// The step that follows a round.
 #[derive(Debug)]
 pub(super) enum Next {
     /// The round counts. The next one begins after the pause, or the run has succeeded if there is none.
@@ -120,7 +120,7 @@ impl Rules {
         self.builds == 0
     }
 
-    /// Takes the news that there is no store to continue. Returns the percentage of the time for which a build may work, or
+    /// Records that there is no store to continue. Returns the percentage of the time for which a build may work, or
     /// `None` if the run must give up.
     pub(super) fn handle_unfit(&mut self) -> Option<u64> {
         let builds = Some(self.builds).filter(|builds| *builds < BUILDS_MAX)?;
@@ -128,7 +128,7 @@ impl Rules {
         Some((BUILD_PERCENT << builds).min(100))
     }
 
-    /// Takes the news that a build has found no entry of a leader, and returns the pause before it looks again. etcd serves
+    /// Records that a build has found no entry of a leader, and returns the pause before it looks again. etcd serves
     /// before its database has that entry.
     pub(super) fn handle_no_leader(&mut self, now: Instant) -> Result<Duration, PrepareError> {
         let is_over = has_lasted(&mut self.leaderless_since, now, UNREACHABLE_TIMEOUT);

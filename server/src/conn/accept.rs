@@ -185,7 +185,7 @@ async fn serve_stream<H: ConnectionHandler>(
     }
 }
 
-/// What to do with a connection whose handshake is no longer held.
+/// The next step for a connection whose handshake is no longer held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HoldEnd {
     Serve,

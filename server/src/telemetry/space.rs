@@ -18,7 +18,7 @@ pub(crate) const NAMED_FILLERS_MAX: usize = 5;
 /// The percentage of the quota from which a member looks for a remedy.
 const NEAR_PERCENT: u64 = 80;
 
-/// What has filled the store of a member.
+/// The causes of a full store on one member.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SpaceStatus {
     /// The writes that are refused, largest first.

@@ -49,7 +49,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const FILLER_PREFIX: &str = "/registry/example.io/reports/";
 const FILLER_PREFIX_END: &str = "/registry/example.io/reports0";
 
-/// What a run that has passed has exercised.
+/// The events that a successful run has covered.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Report {
     /// The number of the filler's writes that were refused.

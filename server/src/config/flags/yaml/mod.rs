@@ -193,7 +193,7 @@ impl Loader<'_> {
     }
 }
 
-/// What a file has used of the limits that bound its memory.
+/// A file's use of the limits that bound its memory.
 #[derive(Default)]
 struct Usage {
     values: usize,
