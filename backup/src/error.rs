@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use recovery::snapshot_file::read;
 
 use crate::codec::KeyError;
-use crate::s3;
+use crate::s3_failure;
 use crate::time::Time;
 
 /// The reason why a backup operation failed. Each message includes its causes.
@@ -21,7 +21,7 @@ pub enum Error {
         reason: String,
     },
     /// An operation on the target failed.
-    #[error("cannot {action} {object}: {}", s3::explain(with_causes(.error)))]
+    #[error("cannot {action} {object}: {}", s3_failure::explain(with_causes(.error)))]
     Target {
         /// A verb, such as `write`.
         action: &'static str,
@@ -219,7 +219,13 @@ impl Error {
     pub(crate) fn is_mistake(&self) -> bool {
         match self {
             Error::Cluster(error) => !advice(error).is_empty(),
-            Error::Target { error, .. } => self.is_denied() || s3::is_mistake(&with_causes(error)),
+            // The object may have expired, and the next attempt begins with a listing or a write.
+            Error::Target { action: "read", .. } if self.is_not_found() => false,
+            Error::Target { error, .. } => {
+                self.is_denied()
+                    || io_causes(error).any(|cause| cause.kind() == io::ErrorKind::Unsupported)
+                    || s3_failure::is_mistake(&with_causes(error))
+            }
             Error::TemporaryFile(error) => error.kind() == io::ErrorKind::NotFound || is_read_only(error),
             Error::NeedsTls(_)
             | Error::MissingRecipient(_)
@@ -234,13 +240,17 @@ impl Error {
     /// Returns whether the target does not allow the operation.
     pub(crate) fn is_denied(&self) -> bool {
         let Error::Target { error, .. } = self else { return false };
-        let mut causes = std::iter::successors(std::error::Error::source(error), |&cause| cause.source());
         let message = with_causes(error);
         // S3 has the same status for wrong credentials, but then names another code.
         let is_forbidden = matches!(**error, object_store::Error::PermissionDenied { .. });
         message.contains("AccessDenied")
             || (is_forbidden && !message.contains("<Code>"))
-            || causes.any(|cause| cause.downcast_ref().is_some_and(is_read_only))
+            || io_causes(error).any(is_read_only)
+    }
+
+    /// Returns whether the target has refused a write because it has no checksum.
+    pub(crate) fn demands_checksum(&self) -> bool {
+        matches!(self, Error::Target { error, .. } if s3_failure::demands_checksum(&with_causes(error)))
     }
 
     /// Returns whether an object is damaged or gone, so that reading it again will not help.
@@ -257,6 +267,12 @@ impl Error {
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Error::Target { error, .. } if matches!(**error, object_store::Error::NotFound { .. }))
     }
+}
+
+/// Returns the errors of system calls among the causes of `error`.
+fn io_causes(error: &object_store::Error) -> impl Iterator<Item = &io::Error> {
+    std::iter::successors(std::error::Error::source(error), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref())
 }
 
 fn is_read_only(error: &io::Error) -> bool {

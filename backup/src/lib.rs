@@ -17,6 +17,7 @@
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
+mod bucket;
 mod catalog;
 mod codec;
 mod deletion;
@@ -35,6 +36,7 @@ mod remove;
 mod retention;
 mod run;
 mod s3;
+mod s3_failure;
 mod segment;
 mod select;
 mod spool;

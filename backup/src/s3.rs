@@ -1,13 +1,13 @@
-//! Reads the settings for S3 from the environment, and explains the errors of S3 to the operator.
+//! Reads the settings for S3 from the environment.
 //!
 //! The settings are checked first so that a mistake gets a clear message. `target` makes the requests.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 
 use hyper::Uri;
-use object_store::ClientConfigKey;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::{Certificate, ClientConfigKey, ClientOptions};
 use reqwest::Url;
 
 /// The length of the longest URL in a setting.
@@ -16,7 +16,8 @@ const URL_BYTES_MAX: usize = 2048;
 /// The length of the longest key that S3 allows.
 const KEY_BYTES_MAX: usize = 1024;
 
-const CHECK_CREDENTIALS: &str = "Check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN";
+/// The variable with which AWS's tools name a file of CA certificates. `object_store` does not know it.
+const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 
 /// A setting that cannot be used. The messages leave out the value, which may be a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,8 +43,14 @@ pub(crate) fn configure(
     if prefix.len() > KEY_BYTES_MAX {
         return Err(SettingError::Prefix);
     }
-    let (mut builder, mut is_plain) = (AmazonS3Builder::new(), false);
-    for (name, value) in environment.into_iter().filter(|(_, value)| !value.is_empty()) {
+    let environment: Vec<_> = environment.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+    // These options must be set first, because they replace those of other variables.
+    let options = match environment.iter().find(|(name, _)| name == CA_BUNDLE) {
+        Some((_, path)) => trust_bundle(path)?,
+        None => ClientOptions::new(),
+    };
+    let (mut builder, mut is_plain) = (AmazonS3Builder::new().with_client_options(options), false);
+    for (name, value) in environment {
         let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else { continue };
         let Ok(key) = name.to_ascii_lowercase().parse::<Key>() else { continue };
         let invalid = |expected| SettingError::Variable { name: name.to_owned(), expected };
@@ -56,6 +63,17 @@ pub(crate) fn configure(
     }
     let builder = builder.with_bucket_name(bucket);
     Ok(if is_plain { builder.with_allow_http(true) } else { builder })
+}
+
+/// Returns options that trust the CAs in the file at `path`. Those of the host stay trusted, because the credentials
+/// of a role may come from a public service although the storage has a private CA.
+fn trust_bundle(path: &OsStr) -> Result<ClientOptions, SettingError> {
+    let certificates = fs::read(path).ok().and_then(|pem| Certificate::from_pem_bundle(&pem).ok());
+    let Some(certificates) = certificates.filter(|certificates| !certificates.is_empty()) else {
+        let expected = "the path of a readable file that contains certificates in PEM format";
+        return Err(SettingError::Variable { name: CA_BUNDLE.into(), expected });
+    };
+    Ok(certificates.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate))
 }
 
 /// Returns what the value of a setting must be, or `None` if `value` is valid.
@@ -99,56 +117,10 @@ fn is_url(text: &str) -> bool {
 }
 
 /// Returns whether `text` can name a bucket or a region. Both may become a part of a host name.
-fn is_name(text: &str) -> bool {
+pub(crate) fn is_name(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
         && is_url(&format!("https://{text}.amazonaws.com"))
-}
-
-/// Rewrites the `message` of a failed request so that it begins with what matters, and ends with what to do.
-pub(crate) fn explain(message: String) -> String {
-    if let Some(code) = element(&message, "Code") {
-        let text = element(&message, "Message").unwrap_or_default();
-        let text = quick_xml::escape::unescape(text).unwrap_or(text.into());
-        let summary = format!("{code}: {text}");
-        let summary = summary.trim_end_matches([':', ' ', '.']);
-        return remedy(code).map_or_else(|| summary.to_owned(), |remedy| format!("{summary}. {remedy}"));
-    }
-    // These are the paths of the instance metadata service, which is the last source of credentials.
-    if message.contains("/latest/api/token") || message.contains("/latest/meta-data/") {
-        return format!(
-            "no credentials were found. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this host an \
-             IAM role. The request for the credentials of a role failed: {message}"
-        );
-    }
-    message
-}
-
-/// Returns whether the `message` of a failed request shows that the storage rejects the settings.
-pub(crate) fn is_mistake(message: &str) -> bool {
-    element(message, "Code").and_then(remedy).is_some()
-}
-
-/// Returns what to do about an S3 error code that no retry will resolve.
-fn remedy(code: &str) -> Option<&'static str> {
-    match code {
-        "NoSuchBucket" | "InvalidBucketName" => Some("Create the bucket, or correct its name"),
-        "InvalidAccessKeyId"
-        | "SignatureDoesNotMatch"
-        | "InvalidToken"
-        | "InvalidTokenId"
-        | "ExpiredToken" => Some(CHECK_CREDENTIALS),
-        "AccessDenied" => Some("Check AWS_ACCESS_KEY_ID, and what that key may do in the bucket"),
-        "NotImplemented" => Some("Use a storage that supports conditional writes and multipart uploads"),
-        "AuthorizationHeaderMalformed" => Some("Check AWS_REGION"),
-        _ => None,
-    }
-}
-
-/// Returns the text of an XML element in `message`. `object_store` provides a response only as a part of a message.
-fn element<'a>(message: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = message.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once(&format!("</{name}>"))?.0)
 }
 
 #[cfg(test)]
@@ -215,23 +187,13 @@ mod tests {
     }
 
     #[test]
-    fn error_response_is_reduced_to_its_code_and_message() {
-        let response = |code: &str| {
-            format!("GET failed: <?xml?><Error><Code>{code}</Code><Message>It&#39;s so.</Message></Error>")
-        };
-        assert_eq!(
-            explain(response("NoSuchBucket")),
-            "NoSuchBucket: It's so. Create the bucket, or correct its name"
-        );
-        assert_eq!(explain(response("SlowDown")), "SlowDown: It's so");
-        assert!(is_mistake(&response("NoSuchBucket")) && is_mistake(&response("SignatureDoesNotMatch")));
-        assert!(!is_mistake(&response("SlowDown")) && !is_mistake("Connection refused"));
-    }
-
-    #[test]
-    fn missing_credentials_are_explained_but_may_still_appear() {
-        let message = "Error performing PUT http://169.254.169.254/latest/api/token in 1s";
-        assert!(explain(message.into()).starts_with("no credentials were found. Set AWS_ACCESS_KEY_ID"));
-        assert!(!is_mistake(message));
+    fn ca_bundle_must_be_a_file_with_a_certificate() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().to_str().unwrap();
+        for path in [path, &format!("{path}/missing")] {
+            let message = with("AWS_CA_BUNDLE", path).unwrap_err().to_string();
+            assert!(message.starts_with("AWS_CA_BUNDLE must be "), "{message}");
+        }
+        assert!(with("AWS_CA_BUNDLE", "").is_ok());
     }
 }

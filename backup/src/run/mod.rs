@@ -68,7 +68,7 @@ pub type ReadTls<'a> = &'a dyn Fn() -> Result<TlsConfig, Box<dyn std::error::Err
 ///
 /// Returns [`Error::Incomplete`] unless the backup is known to be complete and has been read back. Fails if the client
 /// has no endpoints, or if the metrics address cannot be bound. Until the backup has started once, it also fails after
-/// an error that no retry can resolve, such as a rejected certificate or password, a missing bucket, a target that it
+/// an error that no retry can resolve, such as a rejected certificate or password, a request that S3 refuses, a target that it
 /// may not write or that belongs to another cluster, or an encrypted backup for which it has no recipients.
 pub fn run(
     client: &Client,

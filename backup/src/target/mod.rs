@@ -18,6 +18,7 @@ use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
+use crate::bucket::Bucket;
 use crate::catalog::{self, AuthState, Chain, ChainEnd, SegmentName, SnapshotName};
 use crate::codec::{DecodeError, Identities, Recipients};
 use crate::deletion::{self, Evidence, UPLOADS};
@@ -59,7 +60,7 @@ pub struct Target {
 #[derive(Clone, Debug)]
 enum Kind {
     Directory(PathBuf),
-    S3(AmazonS3),
+    S3(Bucket),
 }
 
 /// An etcd snapshot file that has yet to be turned into an object. The other fields become part of its
@@ -107,10 +108,10 @@ impl Target {
             RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
         let builder =
             crate::s3::configure(bucket, prefix, std::env::vars_os()).map_err(|error| invalid(&error))?;
-        let builder = builder.with_retry(retry).with_http_connector(StallConnector);
-        let s3 = builder.build().map_err(|error| invalid(&with_causes(&error)))?;
+        let bucket = Bucket::new(builder.with_retry(retry), StallConnector)
+            .map_err(|error| invalid(&with_causes(&error)))?;
         let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
-        Ok(Target::new(name, Arc::new(s3.clone()), prefix, Kind::S3(s3)))
+        Ok(Target::new(name, Arc::new(bucket.client.clone()), prefix, Kind::S3(bucket)))
     }
 
     /// Opens a target like [`Target::open`], but first creates a missing directory, for its owner only.
@@ -322,10 +323,17 @@ impl Target {
 
     /// Asks the storage to create an object, and returns false if it refuses because the object exists.
     pub(crate) async fn try_create(&self, path: &str, bytes: Bytes) -> Result<bool, Error> {
-        match self.store.put_opts(&self.locate(path), bytes.into(), PutMode::Create.into()).await {
+        let create = async |store: &dyn ObjectStore| match store
+            .put_opts(&self.locate(path), bytes.clone().into(), PutMode::Create.into())
+            .await
+        {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(self.failure("write", path)(error)),
+        };
+        match &self.kind {
+            Kind::Directory(_) => create(&*self.store).await,
+            Kind::S3(bucket) => bucket.write(async |s3| create(s3).await).await,
         }
     }
 
@@ -447,30 +455,33 @@ impl Target {
 
     /// Writes a snapshot. The parts are sent one at a time, which leaves bandwidth for the segments.
     pub(crate) async fn upload(&self, name: &SnapshotName, spool: &Spool) -> Result<(), Error> {
-        let (path, len) = (name.path(), name.size_bytes);
+        if let Kind::S3(bucket) = &self.kind {
+            return bucket.write(async |s3| self.upload_to_s3(s3, name, spool).await).await;
+        }
+        let path = name.path();
+        let failure = self.failure("write", &path);
+        // Dropping this upload removes its temporary file.
+        let mut upload = deletion::begin_upload(&*self.store, &self.locate(&path), Evidence::UnfinishedCopy)
+            .await
+            .map_err(&failure)?;
+        for part in parts(name, spool) {
+            upload.put_part(part.await?.into()).await.map_err(&failure)?;
+        }
+        upload.complete().await.map(drop).map_err(failure)
+    }
+
+    async fn upload_to_s3(&self, s3: &AmazonS3, name: &SnapshotName, spool: &Spool) -> Result<(), Error> {
+        let path = name.path();
         let (location, failure) = (self.locate(&path), self.failure("write", &path));
-        let part_bytes = PART_BYTES.max(len.div_ceil(PARTS_MAX));
-        let parts =
-            (0..len).step_by(part_bytes as usize).map(|start| spool.read(start, part_bytes.min(len - start)));
-        let Kind::S3(s3) = &self.kind else {
-            // Dropping this upload removes its temporary file.
-            let mut upload = deletion::begin_upload(&*self.store, &location, Evidence::UnfinishedCopy)
-                .await
-                .map_err(&failure)?;
-            for part in parts {
-                upload.put_part(part.await?.into()).await.map_err(&failure)?;
-            }
-            return upload.complete().await.map(drop).map_err(failure);
-        };
         // S3 keeps the parts of an unfinished upload, and charges for them, until it is aborted by its ID.
         let id = s3.create_multipart(&location).await.map_err(&failure)?;
         let marker = format!("{UPLOADS}/{path}");
         let send = async {
-            deletion::replace(&*self.store, &self.locate(&marker), id.clone().into(), Evidence::NoUserData)
+            deletion::replace(s3, &self.locate(&marker), id.clone().into(), Evidence::NoUserData)
                 .await
                 .map_err(&failure)?;
             let mut ids = Vec::new();
-            for (index, part) in parts.enumerate() {
+            for (index, part) in parts(name, spool).enumerate() {
                 let part = part.await?;
                 let write =
                     async || s3.put_part(&location, &id, index, part.clone().into()).await.map_err(&failure);
@@ -513,7 +524,7 @@ impl Target {
     pub(crate) async fn remove_leftovers(&self) -> Result<Vec<String>, Error> {
         let root = match &self.kind {
             Kind::Directory(root) => root.clone(),
-            Kind::S3(s3) => return self.abort_uploads(s3).await,
+            Kind::S3(bucket) => return self.abort_uploads(&bucket.client).await,
         };
         let remove = move || -> io::Result<Vec<String>> {
             let mut removed = Vec::new();
@@ -532,6 +543,16 @@ impl Target {
         };
         unblock(remove).await.map_err(file_error).map_err(self.failure("remove partial files from", ""))
     }
+}
+
+/// Returns the reads of the parts in which the snapshot `name` is written.
+fn parts(
+    name: &SnapshotName,
+    spool: &Spool,
+) -> impl Iterator<Item = impl Future<Output = Result<Bytes, Error>>> {
+    let len = name.size_bytes;
+    let part_bytes = PART_BYTES.max(len.div_ceil(PARTS_MAX));
+    (0..len).step_by(part_bytes as usize).map(move |start| spool.read(start, part_bytes.min(len - start)))
 }
 
 /// Returns whether `path` has the name of an object of a chain.
@@ -557,142 +578,4 @@ fn parse(url: &str) -> Result<Location<'_>, Error> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Mutex;
-
-    use client::block_on;
-    use http_body_util::StreamBody;
-    use hyper::body::Frame;
-    use object_store::ClientOptions;
-    use object_store::client::{
-        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
-        HttpService,
-    };
-
-    use super::*;
-    use crate::catalog::tests::chain;
-    use crate::stall::StallDetector;
-
-    fn target_in(bucket: impl HttpConnector) -> Target {
-        let builder = crate::s3::configure("bucket", "", []).unwrap().with_skip_signature(true);
-        let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-        let s3 = builder.with_retry(retry).with_http_connector(bucket).build().unwrap();
-        Target::new("s3://bucket".into(), Arc::new(s3.clone()), Path::default(), Kind::S3(s3))
-    }
-
-    /// The response of a bucket to a request for a range.
-    #[derive(Clone, Copy, Debug)]
-    enum Ranges {
-        Status(u16),
-        Ignored,
-    }
-
-    /// A bucket with one object, which it sends byte by byte. The first `failures` responses end with an error after
-    /// ten more bytes of the object than the one before.
-    #[derive(Clone, Debug)]
-    struct UnreliableBucket {
-        object: Vec<u8>,
-        ranges: Ranges,
-        failures: usize,
-        /// The number of failures and of bytes so far.
-        sent: Arc<Mutex<(usize, usize)>>,
-    }
-
-    impl HttpConnector for UnreliableBucket {
-        fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-            Ok(HttpClient::new(StallDetector(HttpClient::new(self.clone()))))
-        }
-    }
-
-    #[async_trait::async_trait]
-    impl HttpService for UnreliableBucket {
-        async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-            let (mut response, mut start, len) = (hyper::Response::builder(), 0, self.object.len());
-            if let (Some(range), Ranges::Status(status)) = (request.headers().get("Range"), self.ranges) {
-                start = range.to_str().unwrap().trim_matches(|c: char| !c.is_numeric()).parse().unwrap();
-                response = response
-                    .status(status)
-                    .header("Content-Range", format!("bytes {start}-{}/{len}", len - 1));
-            }
-            let bucket = self.clone();
-            let frames = stream::iter(start..len).map(move |at| {
-                let (failures, bytes) = &mut *bucket.sent.lock().unwrap();
-                if *failures < bucket.failures && at == 10 * (*failures + 1) {
-                    *failures += 1;
-                    return Err(HttpError::new(HttpErrorKind::Interrupted, io::Error::other("reset")));
-                }
-                *bytes += 1;
-                Ok(Frame::data(Bytes::from(vec![bucket.object[at]])))
-            });
-            let body = HttpResponseBody::new(StreamBody::new(frames));
-            Ok(response.header("Content-Length", len - start).body(body).unwrap())
-        }
-    }
-
-    #[test]
-    fn snapshot_is_read_once_however_the_storage_answers_a_request_for_a_range() {
-        let object: Vec<u8> = (0..100).collect();
-        let name = chain(1, &[(5, 100)], &[]).snapshots[0];
-        let name = SnapshotName { checksum: crc32fast::hash(&object), size_bytes: 100, ..name };
-        for (ranges, failures, sent_bytes) in [
-            (Ranges::Status(206), 9, 100),
-            (Ranges::Status(200), 9, 100),
-            (Ranges::Ignored, 0, 100),
-            (Ranges::Ignored, 2, 130),
-        ] {
-            let bucket = UnreliableBucket { object: object.clone(), ranges, failures, sent: Arc::default() };
-            let (target, mut output) = (target_in(bucket.clone()), Vec::new());
-            block_on(target.read_stored(&name, &mut output, drop)).unwrap();
-            assert_eq!(
-                (&output, *bucket.sent.lock().unwrap()),
-                (&object, (failures, sent_bytes)),
-                "{ranges:?}"
-            );
-        }
-    }
-
-    /// A bucket that accepts every write and denies every deletion. It counts the completed uploads.
-    #[derive(Clone, Debug, Default)]
-    struct AppendOnlyBucket(Arc<Mutex<usize>>);
-
-    impl HttpConnector for AppendOnlyBucket {
-        fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-            Ok(HttpClient::new(self.clone()))
-        }
-    }
-
-    #[async_trait::async_trait]
-    impl HttpService for AppendOnlyBucket {
-        async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-            let query = request.uri().query().unwrap_or_default();
-            let (status, body) = match request.method().as_str() {
-                "PUT" => (200, ""),
-                "POST" if query.starts_with("uploads") => (200, "<Result><UploadId>1</UploadId></Result>"),
-                "POST" if query.starts_with("uploadId") => {
-                    *self.0.lock().unwrap() += 1;
-                    (200, "<Result><ETag>1</ETag></Result>")
-                }
-                _ => (403, "<Error><Code>AccessDenied</Code></Error>"),
-            };
-            let response = hyper::Response::builder().status(status).header("ETag", "1");
-            Ok(response.body(body.to_owned().into()).unwrap())
-        }
-    }
-
-    #[test]
-    fn snapshots_are_saved_without_the_permission_to_delete() {
-        let bucket = AppendOnlyBucket::default();
-        let target = target_in(bucket.clone());
-        let names = chain(1, &[(5, 100), (9, 200)], &[]).snapshots;
-        let deleted = block_on(async {
-            let spool = Spool::new()?;
-            spool.append(Bytes::from_static(b"x")).await?;
-            for &name in &names {
-                target.upload(&SnapshotName { size_bytes: 1, ..name }, &spool).await?;
-            }
-            target.remove(&[names[0].path()], Evidence::Operator, &|deletion| panic!("{deletion}")).await
-        });
-        assert_eq!(*bucket.0.lock().unwrap(), 2);
-        assert!(deleted.is_err_and(|error| error.is_denied()));
-    }
-}
+mod tests;

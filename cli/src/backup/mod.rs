@@ -50,7 +50,8 @@ pub(crate) enum Command {
     /// error that only you can correct, and retries after any other failure.
     /// It continues where it stopped when it is restarted. With authentication, it needs the
     /// root role. The settings for S3 come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-    /// AWS_REGION and AWS_ENDPOINT_URL. TMPDIR needs room for one snapshot and its compressed copy.
+    /// AWS_REGION, AWS_ENDPOINT_URL and AWS_CA_BUNDLE. TMPDIR needs room for one snapshot and its
+    /// compressed copy.
     ///
     /// After SIGTERM or SIGINT, the command saves the last changes and exits within 20 seconds. The
     /// status is 0 if the backup has all earlier writes and has been read back, and otherwise 3.

@@ -1,13 +1,20 @@
 //! Checks that `kontiki backup run` exits at its start if no retry could succeed.
 
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+
 use anyhow::Result;
 use kontiki_tests::harness::auth::call_auth;
-use kontiki_tests::harness::certificates::CertificateAuthority;
+use kontiki_tests::harness::certificates::{CertFiles, CertificateAuthority};
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::authpb::Permission;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, Server};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::PROGRESS_TIMEOUT;
 use super::storage::Storage;
@@ -107,6 +114,58 @@ fn wrong_certificate_or_unwritable_directory_ends_the_first_start() -> Result<()
         );
     }
     Ok(())
+}
+
+/// The storage redirects every request, so the advice about the region shows that its certificate was accepted.
+#[test]
+fn untrusted_storage_or_wrong_region_ends_the_first_start() -> Result<()> {
+    let (binary, scratch) = (subject::kontiki()?, Scratch::new("backup-s3-tls")?);
+    let (authority, bundle) = (CertificateAuthority::new("storage"), scratch.path().join("ca.crt"));
+    std::fs::write(&bundle, CertificateAuthority::new("other").pem() + &authority.pem())?;
+    let bundle = bundle.display().to_string();
+    let serve = |name| redirect_requests(&authority.issue(name, &[name]).write(scratch.path(), name)?);
+    let (storage, misnamed) = (serve("127.0.0.1")?, serve("other.test")?);
+    let member = Server::start(&binary, &[])?;
+    let endpoints = format!("--endpoints={}", member.client());
+    for (address, bundle, text) in [
+        (storage, "", "the CA certificate of the storage in AWS_CA_BUNDLE"),
+        (storage, &bundle, "Set AWS_REGION to eu-west-1"),
+        (misnamed, &bundle, "Check the certificate of the storage"),
+    ] {
+        let url = format!("https://{address}");
+        let variables = [
+            ("AWS_ENDPOINT_URL_S3", url.as_str()),
+            ("AWS_ACCESS_KEY_ID", "test"),
+            ("AWS_SECRET_ACCESS_KEY", "test"),
+            ("AWS_CA_BUNDLE", bundle),
+        ];
+        let args = ["backup", "run", "--to=s3://bucket", &endpoints];
+        let result = binary.run_with_env(&args, &variables, PROGRESS_TIMEOUT)?;
+        let output = result.output.join("\n");
+        assert!(result.status.code() == Some(1) && output.contains(text), "{}: {output}", result.status);
+    }
+    Ok(())
+}
+
+/// Starts an HTTPS server that responds like S3 to a request for a bucket in another region.
+fn redirect_requests(files: &CertFiles) -> Result<SocketAddr> {
+    let certificates = vec![CertificateDer::from_pem_file(&files.certificate)?];
+    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(certificates, PrivateKeyDer::from_pem_file(&files.key)?)?;
+    let (config, listener) = (Arc::new(config), TcpListener::bind("127.0.0.1:0")?);
+    let address = listener.local_addr()?;
+    let respond = move |socket| -> io::Result<()> {
+        let connection = ServerConnection::new(config.clone()).map_err(io::Error::other)?;
+        let mut stream = BufReader::new(StreamOwned::new(connection, socket));
+        while stream.read_line(&mut String::new())? > "\r\n".len() {}
+        let response = "HTTP/1.1 301 Moved\r\nx-amz-bucket-region: eu-west-1\r\nContent-Length: 0\r\n\r\n";
+        stream.get_mut().write_all(response.as_bytes())?;
+        stream.get_mut().flush()
+    };
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|socket| drop(respond(socket))));
+    Ok(address)
 }
 
 /// Enables authentication with the users `root` and `reader`. The latter may read keys but not take a
