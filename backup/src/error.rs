@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use recovery::snapshot_file::read;
+use recovery::snapshot_file::{read, restore};
 
 use crate::codec::KeyError;
 use crate::s3_failure;
@@ -137,6 +137,32 @@ pub enum Error {
         cause: Box<Error>,
         /// The ID of the cluster that is to be backed up.
         found: u64,
+    },
+    /// The snapshot file that was rebuilt for a comparison fails a step of a restore.
+    #[error("the newest point of the backup cannot be restored: {0}")]
+    Unrestorable(Box<restore::Error>),
+    /// The newest chain cannot be compared with a cluster, because it is the backup of another one.
+    #[error(
+        "the newest chain is a backup of cluster {recorded:x}, but the endpoints lead to cluster {found:x}. Check \
+         --from and --endpoints"
+    )]
+    ComparedWithOtherCluster {
+        /// The ID in the newest chain.
+        recorded: u64,
+        /// The ID of the cluster.
+        found: u64,
+    },
+    /// The newest chain cannot be compared with a cluster that has its ID, but another history.
+    #[error(
+        "the cluster has been restored, emptied or replaced since the newest chain was written, so that is not a \
+         backup of its data. The chain ends at revision {recorded}, and the cluster is at revision {found}. If the \
+         cluster has lost data, restore the backup. Otherwise read the log of `kontiki backup run`"
+    )]
+    ComparedWithOtherStore {
+        /// The last revision of the chain.
+        recorded: i64,
+        /// The revision of the cluster.
+        found: i64,
     },
     /// An endpoint without TLS leads to a port that expects it.
     #[error(

@@ -6,6 +6,7 @@
 //!
 //! - [`run()`] follows a cluster and writes the backup.
 //! - [`list`] and [`verify`] inspect a backup, and a [`Removal`] deletes one of its chains.
+//! - [`compare()`] proves that the newest point restores to what the cluster had.
 //! - [`rebuild`] combines a snapshot and the segments after it into a new snapshot file, which the usual
 //!   restore then turns into a data directory.
 //! - An [`Extract`] takes some keys and their deletions from a backup or a snapshot file, as [`SavedKeys`].
@@ -20,6 +21,7 @@
 mod bucket;
 mod catalog;
 mod codec;
+mod compare;
 mod deletion;
 mod download;
 mod error;
@@ -49,6 +51,7 @@ mod timeline;
 mod undecrypted;
 
 pub use codec::{Identities, KeyError, Recipients};
+pub use compare::{Comparison, compare};
 pub use error::Error;
 pub use extract::{Extract, ExtractError, KeyFilter};
 pub use history::{HistoryGaps, SavedVersion, history};

@@ -154,7 +154,11 @@ fn command_reference() -> String {
         let mut help = reference_help(&path);
         let mut shared = Vec::new();
         if let Some(own) = excerpt(&help, "Connection:\n", "Example") {
-            assert!(own.split_whitespace().eq(connection.split_whitespace()), "`kontiki {path}` has {own}");
+            // A command whose `--endpoints` has another meaning lists that among its own flags.
+            let first = if own.contains("--endpoints") { "--endpoints" } else { "--cacert" };
+            let [found, expected] =
+                [own, connection].map(|text| text[text.find(first).unwrap()..].split_whitespace());
+            assert!(found.eq(expected), "`kontiki {path}` has {own}");
             help = help.replace(own, "");
             shared.push("the [connection flags](#connection-flags)");
         }

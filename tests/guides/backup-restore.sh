@@ -46,7 +46,7 @@ follow_guide backup '--now kontiki-backup'
 write_keys second
 eventually backup_is_current
 follow_guide admin 'backup list'
-grep -xF 'The backup is intact.' "$scratch/admin/output"
+prints_shown_output admin backup-restore '--endpoints'
 
 echo '--- A user without the root role undoes a deletion from the history.'
 etcdctl del /app/ --prefix
@@ -126,6 +126,7 @@ flags=$(grep -oE -- '--new-cluster-id=\w+' "$scratch/m1/plan.log")
 follow_guide backup age-keygen "$in_background"
 eventually backup_is_current
 follow_guide backup '--identity backup.key'
+kontiki backup verify --from "$scratch/backups" --identity backup.key --endpoints 10.0.0.1:2379
 follow_guide backup 'backup remove' 's/--chain N/--chain 1 --yes/'
 etcdctl del /app/ --prefix
 eventually backup_is_current

@@ -24,12 +24,12 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 const SPOOL_WRITE_BYTES: usize = 1 << 20;
 
 /// The error of a read before the compaction revision.
-pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 /// A connection to one member. It never reconnects, so all its responses come from one process and one history.
 /// Clones share the connection and its token.
 #[derive(Clone)]
-pub(super) struct Member {
+pub(crate) struct Member {
     pub endpoint: Endpoint,
     connection: Rc<RefCell<Connection>>,
     /// The silence after which a call fails.
@@ -45,7 +45,7 @@ struct Seen {
 }
 
 impl Member {
-    pub(super) async fn connect(client: &Client, endpoint: &Endpoint) -> Result<Member, client::Error> {
+    pub(crate) async fn connect(client: &Client, endpoint: &Endpoint) -> Result<Member, client::Error> {
         let timeout = client.request_timeout;
         let client = Client { request_timeout: SNAPSHOT_TIMEOUT, ..client.clone() };
         let connection =
@@ -86,13 +86,16 @@ impl Member {
         response.map_err(|error| error.at(&self.endpoint))
     }
 
+    pub(crate) async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, client::Error> {
+        self.call("/etcdserverpb.KV/Range", request).await
+    }
+
     /// Makes the cheapest read at `revision`. A read at 0, the current revision, is linearizable.
     async fn read_at(&self, revision: i64) -> Result<pb::ResponseHeader, client::Error> {
         let (key, serializable) = (Bytes::from_static(b"\0"), revision > 0);
         let request =
             pb::RangeRequest { key, revision, serializable, count_only: true, ..Default::default() };
-        let response: pb::RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
-        Ok(response.header.unwrap_or_default())
+        Ok(self.range(request).await?.header.unwrap_or_default())
     }
 
     /// Returns whether the member has compacted its history at a later revision than `revision`.
@@ -121,7 +124,7 @@ impl Member {
     }
 
     /// Reads the revision of the cluster linearizably. The member has applied that revision afterwards.
-    pub(super) async fn observe(&self) -> Result<Observation, client::Error> {
+    pub(crate) async fn observe(&self) -> Result<Observation, client::Error> {
         self.observe_with_auth_within(AUTH_INTERVAL).await
     }
 

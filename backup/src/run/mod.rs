@@ -6,7 +6,7 @@
 #[cfg(target_env = "gnu")]
 mod allocator;
 mod context;
-mod member;
+pub(crate) mod member;
 mod monitor;
 mod session;
 mod stop;

@@ -1,4 +1,4 @@
-//! `kontiki backup list` and `kontiki backup verify`.
+//! `kontiki backup list`, and the flags that it shares with `kontiki backup verify`.
 
 use std::process::ExitCode;
 
@@ -6,7 +6,7 @@ use ::backup::ChainSummary;
 use clap::Args;
 use serde_json::json;
 
-use super::{BackupError, IdentityArgs, describe_undecrypted, print, show_progress};
+use super::{BackupError, IdentityArgs, print};
 use crate::exit;
 use crate::output::{Format, OutputArgs, printable, size, table};
 
@@ -14,13 +14,13 @@ use crate::output::{Format, OutputArgs, printable, size, table};
 pub(crate) struct InspectArgs {
     /// Directory or s3://BUCKET/PREFIX that holds the backup
     #[arg(long, value_name = "URL")]
-    from: String,
+    pub(super) from: String,
 
     #[command(flatten)]
-    identities: IdentityArgs,
+    pub(super) identities: IdentityArgs,
 
     #[command(flatten)]
-    output: OutputArgs,
+    pub(super) output: OutputArgs,
 }
 
 pub(super) fn list(args: &InspectArgs) -> Result<ExitCode, BackupError> {
@@ -76,33 +76,4 @@ fn tables(chains: &[ChainSummary]) -> String {
         size(chains.iter().map(|chain| chain.size_bytes).sum()),
         abandoned.chain(problems).collect::<String>(),
     )
-}
-
-pub(super) fn verify(args: &InspectArgs) -> Result<ExitCode, BackupError> {
-    let report =
-        client::block_on(::backup::verify(&args.identities.open(&args.from)?, &mut show_progress()))?;
-    let intact =
-        format!("Intact snapshots: {}. Intact segments of changes: {}.", report.snapshots, report.segments);
-    let (status, result) = match (report.problems.is_empty(), report.undecrypted.is_empty()) {
-        (true, _) if report.chain_without_snapshot.is_some() => (
-            ExitCode::from(exit::PARTIAL),
-            "No damage was found, but the newest chain has no snapshot yet, so its revisions cannot be restored.",
-        ),
-        (true, true) => (ExitCode::SUCCESS, "The backup is intact."),
-        (true, false) => {
-            (ExitCode::from(exit::PARTIAL), "The backup is only partly verified. No damage was found.")
-        }
-        (false, _) => {
-            (ExitCode::FAILURE, "The backup is damaged. Restores that need none of these objects still work.")
-        }
-    };
-    match args.output.format {
-        Format::Json => print(json!(report))?,
-        Format::Table => {
-            describe_undecrypted(&report.undecrypted).iter().try_for_each(print)?;
-            report.problems.iter().try_for_each(|problem| print(printable(problem.as_bytes())))?;
-            print(format_args!("{intact}\n{result}"))?;
-        }
-    }
-    Ok(status)
 }

@@ -2,6 +2,7 @@
 
 mod inspect;
 mod restore;
+mod verify;
 
 use std::io::{self, IsTerminal, Write};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -69,13 +70,14 @@ pub(crate) enum Command {
 
     /// Read a whole backup, and check that nothing in it is damaged or missing.
     ///
-    /// The exit status is 0 if the backup is intact, 1 if it is damaged, and 3 if the rest is intact
-    /// but some objects are encrypted to a key that was not given.
-    #[command(
-        verbatim_doc_comment,
-        after_help = "Example:\n  kontiki backup verify --from s3://backups/kontiki"
-    )]
-    Verify(inspect::InspectArgs),
+    /// With --endpoints, the command also rebuilds the newest point in TMPDIR, and compares its keys
+    /// with those that the cluster had at that revision. That needs the root role.
+    ///
+    /// The exit status is 0 if the backup is intact, and 1 if it is damaged or differs. It is 3 if
+    /// some objects are encrypted to a key that was not given, or the cluster has compacted that
+    /// revision.
+    #[command(verbatim_doc_comment, after_help = verify::EXAMPLES)]
+    Verify(Box<verify::VerifyArgs>),
 
     /// Delete one chain of a backup.
     ///
@@ -201,7 +203,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, BackupError> {
     match command {
         Command::Run(args) => back_up(&args),
         Command::List(args) => inspect::list(&args),
-        Command::Verify(args) => inspect::verify(&args),
+        Command::Verify(args) => verify::run(&args),
         Command::Remove(args) => remove(&args).map(|()| ExitCode::SUCCESS),
         Command::Restore(args) => restore::run(&args),
     }

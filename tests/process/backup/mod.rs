@@ -5,6 +5,7 @@
 //! pass `backup verify`. At the end, members are restored at some of those revisions, and must have the same
 //! hashes.
 
+mod comparison;
 pub(crate) mod encryption;
 mod large;
 mod members;
@@ -117,6 +118,12 @@ fn wrong_settings_end_the_first_start(check: &mut Check) -> Result<()> {
     let (succeeded, output) = check.try_command("list", &[])?;
     assert!(!succeeded && output.contains("holds no backup"), "the list of an empty target: {output}");
     Ok(())
+}
+
+test_variants!(newest_point_is_compared_with_the_cluster, also one_member);
+
+fn newest_point_is_compared_with_the_cluster(check: &mut Check) -> Result<()> {
+    comparison::compare_until_a_compaction(check)
 }
 
 test_variants!(killed_backup_continues_its_chain, also one_member);
