@@ -9,7 +9,8 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
 use memmap2::{Advice, Mmap, MmapOptions};
@@ -68,20 +69,32 @@ pub(super) fn map(file: &File, offset: u64, len: usize, guard: Arc<TruncationGua
     Ok(Bytes::from_owner(Mapping { memory, _guard: guard }))
 }
 
-/// Returns whether all pages of `bytes` are in memory, so that reading them does not wait for the disk.
+/// The process's page table, with one 64-bit entry for each page of its address space; see `proc_pid_pagemap(5)`.
 ///
-/// This never blocks, and takes about a microsecond for 256 KiB. It returns `true` if the kernel cannot tell.
+/// `mincore` would be simpler, but it is missing from systemd's `SystemCallFilter=@system-service`, which kills a
+/// process that calls it.
+const PAGEMAP_PATH: &str = "/proc/self/pagemap";
+
+/// The bits of an entry of which one is set if the page is in memory. The second one means "swapped", which the page
+/// of a file is only while the kernel moves it to another frame.
+const PAGEMAP_IN_MEMORY: u64 = (1 << 63) | (1 << 62);
+
+/// Returns whether all pages of `bytes`, which come from `map`, are in memory, so that reading them does not wait for
+/// the disk.
+///
+/// This does no disk I/O, and makes one system call. It returns `true` if the kernel cannot tell, as without `/proc`.
 pub fn is_in_memory(bytes: &[u8]) -> bool {
+    static PAGEMAP: LazyLock<Option<File>> = LazyLock::new(|| File::open(PAGEMAP_PATH).ok());
     if cfg!(miri) {
         return true;
     }
-    let page_bytes = os_page_size();
-    let before = bytes.as_ptr().addr() % page_bytes;
-    let (start, len) = (bytes.as_ptr().wrapping_sub(before), before + bytes.len());
-    let mut pages = vec![0; len.div_ceil(page_bytes)];
-    // SAFETY: The call does not access the range, and writes one byte for each of its pages to `pages`.
-    let has_failed = unsafe { libc::mincore(start.cast_mut().cast(), len, pages.as_mut_ptr()) } != 0;
-    has_failed || pages.iter().all(|state| state & 1 == 1)
+    let Some(pagemap) = &*PAGEMAP else { return true };
+    let (page_bytes, address) = (os_page_size(), bytes.as_ptr().addr());
+    let pages = address / page_bytes..(address + bytes.len()).div_ceil(page_bytes);
+    let mut entries = vec![[0; size_of::<u64>()]; pages.len()];
+    let offset = (pages.start * size_of::<u64>()) as u64;
+    let has_failed = pagemap.read_exact_at(entries.as_flattened_mut(), offset).is_err();
+    has_failed || entries.into_iter().all(|entry| u64::from_ne_bytes(entry) & PAGEMAP_IN_MEMORY != 0)
 }
 
 /// Returns the size of the operating system's pages in bytes.
@@ -95,8 +108,6 @@ pub(crate) fn os_page_size() -> usize {
 
 #[cfg(all(test, not(miri)))]
 mod tests {
-    use std::os::unix::fs::FileExt;
-
     use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 
     use super::*;
@@ -106,10 +117,12 @@ mod tests {
         let page_bytes = rustix::param::page_size();
         let file = File::from(memfd_create("mapped", MemfdFlags::CLOEXEC).unwrap());
         file.write_all_at(&vec![0; 4 * page_bytes], 0).unwrap();
-        let bytes = map(&file, 100, 3 * page_bytes, Arc::default()).unwrap();
-        assert!(is_in_memory(&bytes));
-        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        fallocate(&file, punch, 3 * page_bytes as u64, page_bytes as u64).unwrap();
-        assert!(!is_in_memory(&bytes));
+        for lost in 0..4 {
+            let bytes = map(&file, 100, 3 * page_bytes, Arc::default()).unwrap();
+            assert!(is_in_memory(&bytes));
+            let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            fallocate(&file, punch, (lost * page_bytes) as u64, page_bytes as u64).unwrap();
+            assert!(!is_in_memory(&bytes), "page {lost}");
+        }
     }
 }
