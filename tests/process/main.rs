@@ -73,6 +73,7 @@ mod stall;
 mod start;
 mod status;
 mod subject;
+mod system_calls;
 mod terminal;
 mod tls;
 mod top;

@@ -7,10 +7,11 @@ use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::server::Binary;
 
 /// Returns the server under test with the flags in `KONTIKI_TEST_FLAGS`, and otherwise with the settings that it
-/// chooses for this host.
+/// chooses for this host. It runs under the system call filter of a hardened unit, so every test also checks that.
 pub(crate) fn default() -> Result<Binary> {
     let flags = env::var("KONTIKI_TEST_FLAGS").unwrap_or_default();
-    Ok(Binary::subject()?.with_flags(&flags.split_whitespace().collect::<Vec<_>>()))
+    let binary = Binary { has_system_call_filter: true, ..Binary::subject()? };
+    Ok(binary.with_flags(&flags.split_whitespace().collect::<Vec<_>>()))
 }
 
 /// Returns the server under test like [`default`], and fails if it is not Kontiki.

@@ -5,6 +5,7 @@
 //! flags, its readiness is detected from its log, and it is stopped by its process ID.
 
 mod child;
+mod system_service;
 
 use std::ffi::OsString;
 use std::io;
@@ -50,6 +51,9 @@ pub struct Binary {
     /// A wrapper command, such as `nsenter` and its arguments, that must `exec` the executable. Empty if the
     /// executable is started directly.
     pub launcher: Vec<String>,
+    /// Whether the program is killed if it makes a system call outside systemd's group `@system-service`. This does not
+    /// apply with a launcher other than `env`, which may need such calls itself.
+    pub has_system_call_filter: bool,
 }
 
 impl Binary {
@@ -132,6 +136,7 @@ impl Binary {
             path: path.to_path_buf(),
             flags: Vec::new(),
             launcher: Vec::new(),
+            has_system_call_filter: false,
         })
     }
 
@@ -172,7 +177,7 @@ impl Binary {
         limit: Duration,
     ) -> io::Result<ProcessOutput> {
         let mut command = self.command(args.iter().map(|&arg| arg.into()));
-        let mut process = Process::new(command.envs(env.iter().copied()).spawn()?);
+        let mut process = self.spawn_command(command.envs(env.iter().copied()))?;
         let status = process.wait(limit)?.ok_or_else(|| {
             let lines = process.lines().join("\n");
             io::Error::new(io::ErrorKind::TimedOut, format!("still running after {limit:?}: {lines}"))
@@ -186,7 +191,13 @@ impl Binary {
     ///
     /// Fails if the program cannot be spawned.
     pub fn spawn(&self, args: impl IntoIterator<Item = impl Into<OsString>>) -> io::Result<Process> {
-        Ok(Process::new(self.command(args.into_iter().map(Into::into)).spawn()?))
+        self.spawn_command(&mut self.command(args.into_iter().map(Into::into)))
+    }
+
+    fn spawn_command(&self, command: &mut Command) -> io::Result<Process> {
+        let is_filtered =
+            self.has_system_call_filter && self.launcher.first().is_none_or(|program| program == "env");
+        if is_filtered { system_service::spawn(command) } else { command.spawn() }.map(Process::new)
     }
 
     fn executable(&self, args: &[OsString]) -> OsString {
