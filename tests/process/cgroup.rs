@@ -1,6 +1,6 @@
-//! Checks that the server can serve a data set four times as large as its memory limit.
+//! Checks that a member stays within its memory limit, with a large data set and with large writes.
 //!
-//! The server runs in a cgroup, whose limit includes the page cache, as in a container. The test loads the
+//! The server runs in a cgroup, whose limit includes the page cache, as in a container. The first test loads the
 //! data, restarts the server, reads random keys, and lists all keys in pages. Every response must be correct,
 //! and the OOM killer must not kill the server.
 
@@ -8,11 +8,15 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
 
+use kontiki_tests::harness::background::on_threads;
 use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::memory::MemoryGroup;
+use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::random::Random;
-use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::requests::{get, put};
+use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Server;
 
 use crate::subject;
@@ -47,6 +51,43 @@ fn data_larger_than_the_memory_limit_is_served() -> Result<()> {
     server.restart(&binary)?;
     run_phase(&mut server, "random gets", random_gets)?;
     run_phase(&mut server, "a paged list", paged_list)
+}
+
+/// Sends 200 concurrent puts of 1.5 MB to a follower of the smallest supported size. The puts may fail, but no member
+/// may be killed. The members get the threads and the allocator arenas that are the default with 64 CPUs.
+#[test]
+#[ignore = "needs root, for a memory cgroup"]
+fn smallest_members_survive_large_puts_with_the_threads_of_a_large_host() -> Result<()> {
+    let groups = (0..3).map(|_| MemoryGroup::new(128 << 20)).collect::<Result<Vec<_>, _>>()?;
+    let (binary, scratch) =
+        (subject::kontiki()?.with_flags(&["--kontiki-threads=8"]), Scratch::new("small")?);
+    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), groups.len())?;
+    for (index, group) in groups.iter().enumerate() {
+        let launcher =
+            [group.wrap(&binary).launcher, vec!["env".into(), "MALLOC_ARENA_MAX=512".into()]].concat();
+        crate::rounds::restart(&mut cluster, index, &launcher)?;
+    }
+    let follower = cluster.clients()[(cluster.wait_leader()? + 1) % groups.len()];
+    let request = put("large", vec![b'v'; 1_500_000]);
+    let put_four = || -> Result<usize> {
+        let mut client = Client::open(follower)?;
+        let calls =
+            (0..4).map(|_| client.start("/etcdserverpb.KV/Put", &request)).collect::<Result<Vec<_>, _>>()?;
+        Ok(calls
+            .into_iter()
+            .filter(|call| matches!(client.finish::<pb::PutResponse>(*call), Ok(Ok(_))))
+            .count())
+    };
+    // Above its limit on client memory, the member may also close a connection.
+    let rounds = subject::size(15, 75);
+    let counts = on_threads(50, |_| Ok((0..rounds).map(|_| put_four().unwrap_or(0)).sum::<usize>()))?;
+    for (member, group) in cluster.members().iter_mut().zip(&groups) {
+        assert_eq!(group.oom_kills().unwrap_or(0), 0, "{} was killed by the OOM killer", member.name);
+        assert!(member.process().is_some_and(|process| process.is_running()), "{:#?}", member.log());
+        assert!(member.log().iter().any(|line| line.contains("using fewer threads than --kontiki-threads")));
+    }
+    assert!(counts.iter().sum::<usize>() > 0, "no put has succeeded");
+    Ok(())
 }
 
 fn key(number: u64) -> Vec<u8> {

@@ -14,7 +14,7 @@ use tuning::wal_sizes::WalSizes;
 
 use super::error::RunError;
 use super::host_limits::ThreadBudget;
-use super::uring_trial;
+use super::{settings, uring_trial};
 use crate::config::Config;
 use crate::disk_io::{RingWal, WalIo};
 use crate::runtime::Runtime;
@@ -48,6 +48,7 @@ impl IoBackend {
         };
         let preferred = decide(&host)?;
         let threads = config.threads.map_or(preferred.threads.value, |count| count.min(THREADS_MAX));
+        let threads = threads.min(settings::threads_max(config));
         let budget = ThreadBudget::measure(threads);
         if preferred.io_backend.value == IoBackendKind::IoUring {
             host.io_uring =

@@ -133,7 +133,25 @@ fn fit_to_memory(settings: &mut replica::Config, memory_bytes: u64) {
     settings.history.cache_bytes = scale(settings.history.cache_bytes as u64) as usize;
 }
 
-/// Warns if the process may use less memory than is supported with `config`, or than its clients may take.
+/// Returns the number of event-loop threads for which this process has enough memory, which is at least 1.
+pub(super) fn threads_max(config: &Config) -> usize {
+    let memory_bytes = tuning::probe::memory::memory_bytes().unwrap_or(u64::MAX);
+    threads_within(memory_bytes, config.max_request_bytes)
+}
+
+/// Gives each thread the smallest supported memory.
+///
+/// The limit on client memory is shared, but it does not cover what each thread holds by itself: the request that it
+/// is decoding, its buffers, and the freed blocks in its arena of the allocator.
+fn threads_within(memory_bytes: u64, request_bytes_max: u64) -> usize {
+    usize::try_from(memory_bytes / supported_memory_bytes_min(request_bytes_max)).unwrap_or(usize::MAX).max(1)
+}
+
+fn supported_memory_bytes_min(request_bytes_max: u64) -> u64 {
+    request_bytes_max.saturating_mul(SUPPORTED_MEMORY_REQUESTS_MIN).max(SUPPORTED_MEMORY_BYTES_MIN)
+}
+
+/// Warns if the process may use less memory than is supported with `config`, or than its threads or clients may take.
 pub(super) fn warn_of_small_memory(config: &Config, log: &Logger) {
     if let Some(bytes) = tuning::probe::memory::memory_bytes()
         && let Some((needed_bytes, remedy)) = memory_shortage(bytes, config.max_request_bytes)
@@ -141,6 +159,17 @@ pub(super) fn warn_of_small_memory(config: &Config, log: &Logger) {
         log.warn(
             "the member has so little memory that large writes may get it killed",
             &[("memory-bytes", &bytes), ("needed-bytes", &needed_bytes), ("remedy", &remedy)],
+        );
+    }
+    let threads = threads_max(config);
+    if let Some(wanted) = config.threads
+        && wanted > threads
+    {
+        let thread_mib = supported_memory_bytes_min(config.max_request_bytes).div_ceil(1 << 20);
+        let remedy = format!("lower --kontiki-threads, or give the member {thread_mib} MiB for each thread");
+        log.warn(
+            "using fewer threads than --kontiki-threads, because the member has too little memory",
+            &[("threads", &threads), ("wanted", &wanted), ("remedy", &remedy)],
         );
     }
     // The index only lowers the default, which is below half of the memory in any case.
@@ -159,8 +188,7 @@ pub(super) fn warn_of_small_memory(config: &Config, log: &Logger) {
 
 /// Returns the memory that a member needs and the remedy, if `memory_bytes` is less than that.
 fn memory_shortage(memory_bytes: u64, request_bytes_max: u64) -> Option<(u64, &'static str)> {
-    let needed_bytes =
-        request_bytes_max.saturating_mul(SUPPORTED_MEMORY_REQUESTS_MIN).max(SUPPORTED_MEMORY_BYTES_MIN);
+    let needed_bytes = supported_memory_bytes_min(request_bytes_max);
     let remedy = if memory_bytes < SUPPORTED_MEMORY_BYTES_MIN {
         "give the member more memory"
     } else {
@@ -341,6 +369,13 @@ mod tests {
         };
         assert_eq!([needed_mib(127, 1536), needed_mib(128, 1536)], [Some(128), None]);
         assert_eq!([needed_mib(256, 10_240), needed_mib(640, 10_240)], [Some(640), None]);
+    }
+
+    #[test]
+    fn each_thread_gets_the_smallest_supported_memory() {
+        let threads = |memory_mib: u64, request_kib: u64| threads_within(memory_mib << 20, request_kib << 10);
+        assert_eq!([64, 128, 255, 256, 512, 1024].map(|mib| threads(mib, 1536)), [1, 1, 1, 2, 4, 8]);
+        assert_eq!([640, 1024, 8192].map(|mib| threads(mib, 10_240)), [1, 1, 12]);
     }
 
     #[test]

@@ -4,6 +4,10 @@ use std::fs;
 
 use super::{cgroup, limits};
 
+/// The files of a cgroup that limit its memory. Above `memory.high`, which is systemd's `MemoryHigh=`, a process is not
+/// killed, but the kernel slows it down so much that a member would miss its heartbeats.
+const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+
 /// Returns the memory available to this process in bytes: the lowest of the host's total, the cgroup limit
 /// and the limit on address space. Returns `None` if it cannot be determined.
 pub fn memory_bytes() -> Option<u64> {
@@ -36,7 +40,7 @@ impl MemoryLimits {
         let mut limits = Vec::new();
         for dir in cgroup::directories(groups, "memory") {
             let limit = |file| read(&format!("{dir}/{file}"))?.trim().parse::<u64>().ok();
-            limits.extend(["memory.max", "memory.limit_in_bytes"].into_iter().filter_map(limit));
+            limits.extend(LIMIT_FILES.into_iter().filter_map(limit));
         }
         // "No limit" is the word `max` in cgroup v2, and a very large number in v1.
         let cgroup_bytes = limits.into_iter().min().filter(|bytes| *bytes < host_bytes.unwrap_or(1 << 60));
@@ -68,6 +72,15 @@ mod tests {
         ];
         check(v2, &limits, Some(1 << 30));
         check("0::/\n", &[("/sys/fs/cgroup/memory.max", "1048576\n")], Some(1 << 20));
+        for (high, max) in
+            [("4096\n", "max\n"), ("4096\n", "8192\n"), ("max\n", "4096\n"), ("8192\n", "4096\n")]
+        {
+            let limits = [
+                ("/sys/fs/cgroup/kubepods/pod1/memory.high", high),
+                ("/sys/fs/cgroup/kubepods/pod1/c1/memory.max", max),
+            ];
+            check(v2, &limits, Some(4096));
+        }
         let v1 = "5:cpu,cpuacct:/x\n4:memory:/x/y\n";
         check(v1, &[("/sys/fs/cgroup/memory/x/y/memory.limit_in_bytes", "9223372036854771712\n")], None);
         check(v1, &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "4096\n")], Some(4096));
