@@ -199,7 +199,7 @@ fn follower_sheds_its_clients_if_the_disk_hangs_during_the_installation() -> Res
 }
 
 /// Two stores do not fit under a limit on the address space, so the member must restart instead. It must do
-/// so without its configuration file, as it does when it finds damage.
+/// so without its configuration file, as it does when it finds damage, and keep its process name.
 #[test]
 fn follower_restarts_if_its_address_space_is_limited() -> Result<()> {
     let scratch = Scratch::new("reopen")?;
@@ -210,10 +210,14 @@ fn follower_restarts_if_its_address_space_is_limited() -> Result<()> {
     cluster.launch_with_config_file(follower, &config_file, &limited)?;
     cluster.wait_ready(follower)?;
     std::fs::remove_file(config_file)?;
+    let name_file = format!("/proc/{}/comm", process(&mut cluster, follower).id());
+    let name = std::fs::read_to_string(&name_file)?;
     let mut writer = Client::open(cluster.clients()[leader])?;
     pause_until_disconnected(&mut cluster, follower, &mut writer)?;
     write_past_the_log(&mut writer)?;
-    resume_until_logged(&mut cluster, follower, "installed a Raft snapshot", 1)
+    resume_until_logged(&mut cluster, follower, "installed a Raft snapshot", 1)?;
+    assert_eq!(std::fs::read_to_string(&name_file)?, name, "the restart has renamed the process");
+    Ok(())
 }
 
 /// The reopened store counts from zero. Its metric must not stand still until it has reached the earlier total.

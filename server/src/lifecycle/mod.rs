@@ -73,6 +73,7 @@ pub fn load_config(args: Vec<OsString>) -> Loaded {
 /// Returns success if the member was removed from the cluster, and failure if it could not start. In the
 /// latter case the reason has been logged. After a signal or a fatal error, this function does not return.
 pub fn run(config: Config) -> ExitCode {
+    reexec::restore_process_name();
     preinit::prepare_process();
     let log = match config.open_log() {
         Ok(log) => log,

@@ -5,11 +5,14 @@
 //!
 //! The restart must work even if the program or the configuration file has been moved or changed since the
 //! member started. The kernel keeps the program reachable as `/proc/self/exe`, and the contents of the
-//! configuration file are passed on in an anonymous file.
+//! configuration file are passed on in an anonymous file. The kernel names a process after the path that it has
+//! executed, so the new process would be called `exe`. It therefore takes the old name again.
 
-use std::fs::File;
+use std::ffi::{CString, OsStr};
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::OnceLock;
@@ -31,6 +34,9 @@ const CONFIG_COPY: &str = "KONTIKI_STARTED_OVER_CONFIG";
 /// The environment variable in which [`reexec_as`] passes on the cluster ID and the member ID.
 const LISTING: &str = "KONTIKI_STARTED_OVER_AS";
 
+/// The environment variable in which [`reexec`] passes on the name of the process, by which `ps -C` and `pgrep` find it.
+const PROCESS_NAME: &str = "KONTIKI_STARTED_OVER_NAME";
+
 /// The contents of the configuration file with which the member was started.
 static CONFIG: OnceLock<Vec<u8>> = OnceLock::new();
 
@@ -48,6 +54,15 @@ pub(crate) fn read_config_file(path: &str) -> io::Result<Vec<u8>> {
 /// Returns whether this process was started by [`reexec`].
 pub(crate) fn was_reexeced() -> bool {
     std::env::var_os(REEXEC_MARKER).is_some()
+}
+
+/// Gives a process that was started by [`reexec`] its earlier name. Call this on the main thread before any other is
+/// started, because threads inherit the name.
+pub(crate) fn restore_process_name() {
+    if let Some(name) = std::env::var_os(PROCESS_NAME).and_then(|name| CString::new(name.into_vec()).ok()) {
+        // The member works under any name.
+        let _ = rustix::thread::set_name(&name);
+    }
 }
 
 /// Executes this program again with the same arguments. All file descriptors except the standard streams are
@@ -91,6 +106,9 @@ fn reexec_command() -> Command {
     let name = arguments.next().unwrap_or_default();
     let mut command = Command::new("/proc/self/exe");
     command.arg0(name).args(arguments).env(REEXEC_MARKER, "1");
+    if let Ok(line) = fs::read("/proc/self/comm") {
+        command.env(PROCESS_NAME, OsStr::from_bytes(line.strip_suffix(b"\n").unwrap_or(&line)));
+    }
     command
 }
 
