@@ -15,7 +15,7 @@ use super::flags::{DeferredLog, FlagValues, gate_enabled};
 use super::security::TlsInfo;
 use super::settings::{AutoCompaction, Discovery, HostInfo, SrvDiscovery, V3Discovery};
 use super::support;
-use crate::telemetry::logging::{self, Format, Level, Output};
+use crate::telemetry::logging::{self, Format, Level};
 
 const ELECTION_MS_MAX: u64 = 50_000;
 const SAMPLING_RATE_MAX: i64 = 1_000_000;
@@ -58,28 +58,7 @@ pub(super) fn logging(values: &FlagValues) -> Result<logging::Options, ConfigErr
         "console" => Format::Console,
         other => return Err(ConfigError::UnknownLogFormat(other.to_owned())),
     };
-    Ok(logging::Options { level, format, outputs: outputs(&names, rotation) })
-}
-
-/// Converts the values of `--log-outputs`. `/dev/null` anywhere in the list discards all output.
-fn outputs(names: &[String], rotation: Option<logging::Rotation>) -> Vec<Output> {
-    if names.iter().any(|name| name == "/dev/null") {
-        return Vec::new();
-    }
-    let mut outputs: Vec<Output> = names
-        .iter()
-        .map(|name| match name.as_str() {
-            "default" | "stderr" | "systemd/journal" => Output::Stderr,
-            "stdout" => Output::Stdout,
-            path => match rotation {
-                Some(rotation) => Output::RotatedFile(path.into(), rotation),
-                None => Output::File(path.into()),
-            },
-        })
-        .collect();
-    outputs.sort();
-    outputs.dedup();
-    outputs
+    Ok(logging::Options { level, format, outputs: super::log_outputs::parse(&names, rotation)? })
 }
 
 /// Checks the values against each other, like etcd's `Validate`. Warnings are appended to `deferred_logs`.

@@ -30,6 +30,8 @@ pub(super) enum ConfigError {
     UnknownLogger(String),
     #[error("open sink \"\": open : no such file or directory")]
     EmptyLogOutput,
+    #[error("open sink {url:?}: {reason}; write file:///PATH, or only the path")]
+    InvalidLogUrl { url: String, reason: &'static str },
     #[error("multi logoutput for \"default\" is not supported yet")]
     DefaultAmongLogOutputs,
     // The text before the parenthesis is etcd's, although it names a flag that does not exist.

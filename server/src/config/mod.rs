@@ -18,6 +18,7 @@ mod error;
 mod etcd_flags;
 pub mod flags;
 mod loader;
+mod log_outputs;
 mod log_rotation;
 mod security;
 mod security_warnings;

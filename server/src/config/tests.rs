@@ -529,7 +529,7 @@ fn log_messages_are_in_the_same_order_as_in_etcd() {
 
 #[test]
 fn unknown_log_level_exits_with_status_2() {
-    for level in ["nope", "warning"] {
+    for level in ["nope", "warnings"] {
         match loaded(&format!("--log-level={level}"), "", &[], &HostInfo::default()) {
             Loaded::EarlyExit(exit) => {
                 assert_eq!(
@@ -623,6 +623,9 @@ fn flag_values_are_converted_to_settings() {
         c.log.outputs == [Output::Stderr, Output::Stdout, Output::File("/a/b".into())]
             && c.log.format == Format::Console
             && c.log.level == Level::Debug
+    });
+    check("--log-level=Warning --log-outputs=file:///a/b", |c| {
+        c.log.level == Level::Warn && c.log.outputs == [Output::File("/a/b".into())]
     });
     check("--log-outputs=stdout,/dev/null", |c| c.log.outputs.is_empty());
     check("--experimental-txn-mode-write-with-shared-buffer=false", |c| {

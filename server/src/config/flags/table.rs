@@ -353,7 +353,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("logger", Text, "zap", Supported,
             "Logging implementation. Only zap, which selects etcd's structured log format, is supported."),
         define("log-outputs", Set, "default", Supported,
-            "Comma-separated log destinations: stderr, stdout or file paths. The values default and \
+            "Comma-separated log destinations: stderr, stdout, paths or file URLs. The values default and \
              systemd/journal mean stderr, and /dev/null discards all log messages."),
         define("log-level", Text, "info", Supported,
             "Lowest level of the messages to log: debug, info, warn, error, dpanic, panic or fatal."),

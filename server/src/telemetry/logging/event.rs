@@ -45,7 +45,7 @@ impl Level {
         Some(match text.to_ascii_lowercase().as_str() {
             "debug" => Level::Debug,
             "info" | "" => Level::Info,
-            "warn" => Level::Warn,
+            "warn" | "warning" => Level::Warn,
             "error" => Level::Error,
             "dpanic" => Level::Dpanic,
             "panic" => Level::Panic,
