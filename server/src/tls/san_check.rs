@@ -14,18 +14,15 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use domain::resolv::StubResolver;
-use domain::resolv::lookup::lookup_addr;
 use net::tls::names::CertNames;
 use tokio::sync::mpsc;
 
 use super::error::SanError;
-use crate::runtime::{BlockingPool, JobKind, Runtime};
+use crate::runtime::{BlockingPool, JobKind, NameServers, Runtime};
 
 /// How long a match is cached. It must expire, because a name may move to another address.
 const CACHE_TTL: Duration = Duration::from_secs(3600);
@@ -168,7 +165,7 @@ fn resolve_with_system(query: &Query) -> Answer {
             return Ok(found.map(|address| (name.clone(), address.ip())).collect());
         }
         Query::Reverse(peer) => (*peer, dns_lookup::lookup_addr(peer).map(|name| vec![name])),
-        Query::Ptr(peer) => (*peer, ptr_lookup(*peer)),
+        Query::Ptr(peer) => (*peer, NameServers::of_host().look_up_ptr(*peer)),
     };
     Ok(names.map_err(|error| error.to_string())?.into_iter().map(|name| (name, peer)).collect())
 }
@@ -179,12 +176,6 @@ fn matches_any(dns: &[String], name: &str) -> bool {
         Some(domain) if domain.starts_with('.') => name.ends_with(domain),
         _ => known == name,
     })
-}
-
-/// Returns the names in all PTR records of `peer`.
-fn ptr_lookup(peer: IpAddr) -> io::Result<Vec<String>> {
-    let found = StubResolver::run(move |resolver| async move { lookup_addr(&resolver, peer).await })?;
-    Ok(found.iter().map(|name| name.to_string()).collect())
 }
 
 #[cfg(test)]

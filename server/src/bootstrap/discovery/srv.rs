@@ -7,15 +7,12 @@
 
 use std::net::SocketAddr;
 
-use domain::base::iana::Rtype;
-use domain::base::name::{Name, ParsedName};
-use domain::rdata::Srv;
-use domain::resolv::StubResolver;
 use net::gocompat::url::Url;
 
 use crate::bootstrap::addresses::{Resolve, address_of};
 use crate::bootstrap::error::{LookupError, SrvError};
 use crate::config::SrvDiscovery;
+use crate::runtime::NameServers;
 use crate::telemetry::logging::Logger;
 
 /// The host and port of an SRV record.
@@ -114,22 +111,7 @@ impl SrvSearch<'_> {
 /// Looks up SRV records at the system's name servers, and returns the targets in order of priority. Blocks
 /// until the query completes.
 pub(crate) fn look_up_with_system(records: &str) -> Result<Vec<Target>, LookupError> {
-    let lookup_error = |error: &dyn std::fmt::Display| LookupError::new(records, error);
-    let name: Name<Vec<u8>> = records.parse().map_err(|error| lookup_error(&error))?;
-    let response = StubResolver::run(|resolver| async move { resolver.query((name, Rtype::SRV)).await });
-    let response = response.map_err(|error| lookup_error(&error))?;
-    let found = response.answer().map_err(|error| lookup_error(&error))?;
-    let mut targets: Vec<(u16, Target)> = found
-        .limit_to::<Srv<ParsedName<_>>>()
-        .filter_map(Result::ok)
-        .map(|record| (record.data().priority(), (record.data().target().to_string(), record.data().port())))
-        .collect();
-    targets.sort();
-    if targets.is_empty() {
-        Err(lookup_error(&"no such host"))
-    } else {
-        Ok(targets.into_iter().map(|(_, target)| target).collect())
-    }
+    NameServers::of_host().look_up_srv(records).map_err(|error| LookupError::new(records, error))
 }
 
 #[cfg(test)]
