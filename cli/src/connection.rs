@@ -4,6 +4,7 @@
 //! programs. Unlike in etcdctl, it is not an error to set both a flag and its variable; the flag wins.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -11,9 +12,11 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use client::{AuthToken, Client, Credentials, Endpoint, TlsConfig};
 use net::tls::client::Trust;
-use net::tls::identity;
 use net::tls::protocol::{Protocol, TlsOptions};
 use net::tls::verifier::AllowedNames;
+use net::tls::{identity, pem};
+
+use crate::output::note;
 
 /// The largest response that the commands accept by default, in bytes. It is also the limit of etcd's client.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
@@ -179,6 +182,16 @@ impl ConnectionArgs {
     }
 }
 
+/// Reads a PEM file, and warns about each damaged block once, although a backup reads its files again and again.
 fn read(file: &Path) -> Result<Vec<u8>, ConnectionError> {
-    fs::read(file).map_err(|error| ConnectionError::ReadFile(file.to_owned(), error))
+    static NAMED_BLOCKS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
+    let contents = fs::read(file).map_err(|error| ConnectionError::ReadFile(file.to_owned(), error))?;
+    let mut named = NAMED_BLOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    for block in pem::damaged_blocks(&contents) {
+        if !named.contains(&block.fingerprint) {
+            named.push(block.fingerprint);
+            note(format_args!("warning: skipping a part of {}: {block}", file.display()));
+        }
+    }
+    Ok(contents)
 }

@@ -10,17 +10,18 @@ use x509_cert::certificate::{CertificateInner, Raw, Version};
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::oid::db::rfc5280 as oid;
-use x509_cert::der::{Decode, Tag, Tagged};
+use x509_cert::der::{self, Decode, Encode, Reader, Tag, TagNumber, Tagged};
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints};
-use x509_cert::ext::pkix::{PolicyConstraints, PolicyMappings, SubjectAltName};
+use x509_cert::ext::pkix::{KeyUsage, NameConstraints};
+use x509_cert::ext::pkix::{PolicyConstraints, PolicyMappings};
 use x509_cert::time::Time;
 
 use super::rejection::Rejection;
-use super::simplified;
+use super::{identifiers, simplified};
 
-/// A decoded certificate. As in Go, its serial number may be longer than RFC 5280 allows.
+/// A decoded certificate. As in Go, its serial number may be longer than RFC 5280 allows. Decode it with
+/// [`identifiers::decode`].
 pub(super) type X509 = CertificateInner<Raw>;
 
 /// The policy that stands for all policies (RFC 5280, section 4.2.1.4).
@@ -50,7 +51,7 @@ pub(super) struct Certificate {
     not_before: UnixTime,
     not_after: UnixTime,
     is_ca: bool,
-    intermediates_max: Option<u8>,
+    intermediates_max: Option<u64>,
     key_usage: Option<KeyUsage>,
     purposes: Option<Vec<ObjectIdentifier>>,
     unhandled_critical: Option<ObjectIdentifier>,
@@ -60,7 +61,7 @@ pub(super) struct Certificate {
 impl Certificate {
     /// Parses a DER-encoded certificate without verifying it.
     pub(super) fn parse(der: &[u8]) -> Result<Certificate, Rejection> {
-        let decoded = X509::from_der(der)?;
+        let decoded: X509 = identifiers::decode(der)?;
         let fields = decoded.tbs_certificate();
         let extensions = fields.extensions().map_or(&[][..], Vec::as_slice);
         let is_version_3 = fields.version() == Version::V3;
@@ -100,24 +101,20 @@ impl Certificate {
     fn read_extension(&mut self, extension: &Extension) -> Result<bool, Rejection> {
         let value = extension.extn_value.as_bytes();
         match extension.extn_id {
-            oid::ID_CE_BASIC_CONSTRAINTS => {
-                let constraints = BasicConstraints::from_der(value)?;
-                self.is_ca = constraints.ca;
-                self.intermediates_max = constraints.path_len_constraint;
-            }
+            oid::ID_CE_BASIC_CONSTRAINTS => (self.is_ca, self.intermediates_max) = basic_constraints(value)?,
             oid::ID_CE_KEY_USAGE => self.key_usage = Some(KeyUsage::from_der(value)?),
-            oid::ID_CE_EXT_KEY_USAGE => self.purposes = Some(ExtendedKeyUsage::from_der(value)?.0),
+            oid::ID_CE_EXT_KEY_USAGE => self.purposes = Some(identifiers::decode(value)?),
             oid::ID_CE_SUBJECT_ALT_NAME => {
-                let names = SubjectAltName::from_der(value)?.0;
+                let names = alternative_names(value)?;
                 let is_malformed = |name: &GeneralName| match name {
                     GeneralName::IpAddress(octets) => ![4, 16].contains(&octets.as_bytes().len()),
                     _ => false,
                 };
                 require(!names.iter().any(is_malformed), "invalid IP address")?;
-                return Ok(names.iter().any(is_known_name));
+                return Ok(!names.is_empty());
             }
             oid::ID_CE_NAME_CONSTRAINTS => {
-                let NameConstraints { permitted_subtrees, excluded_subtrees } = Decode::from_der(value)?;
+                let NameConstraints { permitted_subtrees, excluded_subtrees } = identifiers::decode(value)?;
                 let subtrees: Vec<_> =
                     permitted_subtrees.iter().chain(&excluded_subtrees).flatten().collect();
                 require(!subtrees.is_empty(), "empty name constraints")?;
@@ -126,9 +123,9 @@ impl Certificate {
             oid::ID_CE_CERTIFICATE_POLICIES => {
                 // The identifiers stay encoded, because those made from a UUID overflow `ObjectIdentifier`.
                 let policies = Vec::<Vec<AnyRef<'_>>>::from_der(value)?;
-                let identifiers = || policies.iter().map(|policy| policy.first());
-                let is_valid = identifiers().all(|id| id.is_some_and(|id| id.tag() == Tag::ObjectIdentifier))
-                    && are_distinct(identifiers().flatten().map(|id| id.value()));
+                let ids = || policies.iter().map(|policy| policy.first());
+                let is_valid = ids().all(|id| id.is_some_and(|id| id.tag() == Tag::ObjectIdentifier))
+                    && are_distinct(ids().flatten().map(|id| id.value()));
                 require(is_valid, "invalid certificate policies")?;
             }
             // etcd asks for no particular policy, so policies can invalidate a chain in only these two ways.
@@ -137,9 +134,10 @@ impl Certificate {
                 self.needs_policy_processing |= constraints.require_explicit_policy.is_some();
             }
             oid::ID_CE_POLICY_MAPPINGS => {
-                self.needs_policy_processing |= PolicyMappings::from_der(value)?.0.iter().any(|mapping| {
-                    [mapping.issuer_domain_policy, mapping.subject_domain_policy].contains(&ANY_POLICY)
-                });
+                self.needs_policy_processing |=
+                    identifiers::decode::<PolicyMappings>(value)?.0.iter().any(|mapping| {
+                        [mapping.issuer_domain_policy, mapping.subject_domain_policy].contains(&ANY_POLICY)
+                    });
             }
             oid::ID_CE_INHIBIT_ANY_POLICY => _ = u32::from_der(value)?,
             oid::ID_CE_CRL_DISTRIBUTION_POINTS => _ = Vec::<Vec<AnyRef<'_>>>::from_der(value)?,
@@ -157,7 +155,8 @@ impl Certificate {
     pub(super) fn check(&self, purpose: Purpose, now: UnixTime) -> Result<(), Error> {
         let Certificate { not_before, not_after, .. } = *self;
         if let Some(extension) = self.unhandled_critical {
-            return Err(Rejection::CriticalExtension(extension).into());
+            let nameable = Some(extension).filter(|extension| !identifiers::is_substitute(*extension));
+            return Err(Rejection::CriticalExtension(nameable).into());
         }
         if now < not_before {
             return Err(CertificateError::NotValidYetContext { time: now, not_before }.into());
@@ -183,7 +182,7 @@ impl Certificate {
             return Err(Rejection::NotCa);
         }
         match self.intermediates_max {
-            Some(max) if intermediates > usize::from(max) => Err(Rejection::PathLength),
+            Some(max) if intermediates as u64 > max => Err(Rejection::PathLength),
             _ => Ok(()),
         }
     }
@@ -193,6 +192,24 @@ impl Certificate {
     pub(super) fn check_policies(&self) -> Result<(), Rejection> {
         if self.needs_policy_processing { Err(Rejection::Policy) } else { Ok(()) }
     }
+}
+
+/// Decodes whether a certificate is a CA, and its path length. The library's type allows no length above 255, but some
+/// tools write "unlimited" as the largest integer.
+fn basic_constraints(value: &[u8]) -> der::Result<(bool, Option<u64>)> {
+    AnyRef::from_der(value)?
+        .sequence(|fields| Ok((fields.decode::<Option<bool>>()?.unwrap_or(false), fields.decode()?)))
+}
+
+/// Decodes the subject alternative names in the extension `value` that are [of a known type](is_known_name). As in Go,
+/// the others are not examined.
+pub(super) fn alternative_names(value: &[u8]) -> der::Result<Vec<GeneralName>> {
+    // These are the tags of an email address, a DNS name, a URI and an IP address.
+    let is_known = |name: &AnyRef<'_>| {
+        matches!(name.tag(), Tag::ContextSpecific { number: TagNumber(1 | 2 | 6 | 7), .. })
+    };
+    let names = Vec::<AnyRef<'_>>::from_der(value)?;
+    names.into_iter().filter(is_known).map(|name| GeneralName::from_der(&name.to_der()?)).collect()
 }
 
 fn require(condition: bool, violation: &'static str) -> Result<(), Rejection> {

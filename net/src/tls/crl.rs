@@ -14,7 +14,7 @@ use x509_cert::crl::CertificateList;
 use x509_cert::der::{self, Any, Decode, Encode, Tag, Tagged};
 
 use super::certificate::X509;
-use super::pem;
+use super::{identifiers, pem};
 
 /// The revocation lists of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Crl {
         let malformed = |error: &dyn Display| CrlError::MalformedList(error.to_string());
         let sections = pem::revocation_lists(file).map_err(|error| malformed(&error))?;
         let lists =
-            if sections.is_empty() { vec![file] } else { sections.iter().map(AsRef::as_ref).collect() };
+            if sections.is_empty() { vec![file] } else { sections.iter().map(Vec::as_slice).collect() };
         let (mut serials, mut next_updates) = (BTreeSet::new(), Vec::new());
         for list in lists {
             let list = parse_list(list).map_err(|error| malformed(&error))?;
@@ -99,7 +99,7 @@ impl ChainSerials {
     pub fn of<'a>(chain: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Result<ChainSerials, CrlError> {
         let mut serials = Vec::new();
         for certificate in chain {
-            let certificate = X509::from_der(certificate)
+            let certificate = identifiers::decode::<X509>(certificate)
                 .map_err(|error| CrlError::MalformedCertificate(error.to_string()))?;
             serials.push(strip_leading_zeros(certificate.tbs_certificate().serial_number().as_bytes()));
         }
@@ -120,7 +120,7 @@ fn parse_list(list: &[u8]) -> der::Result<CertificateList<Raw>> {
             *signed = Any::encode_from(&fields)?;
         }
     }
-    CertificateList::from_der(&parts.to_der()?)
+    identifiers::decode(&parts.to_der()?)
 }
 
 fn strip_leading_zeros(serial: &[u8]) -> Vec<u8> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
 use serde::{Deserialize, Serialize};
-use x509_cert::der::{DateTime, Decode};
+use x509_cert::der::DateTime;
 
 use super::certificate::X509;
 
@@ -54,8 +54,8 @@ impl CertificateExpiry {
     ///
     /// A CA is ignored if the file also has its renewal, which is a later certificate with the same subject and key.
     pub fn of(file: &str, pem: &[u8], starts_with_leaf: bool) -> Option<CertificateExpiry> {
-        let encoded = super::pem::certificates(pem).ok()?.into_iter();
-        let all: Vec<X509> = encoded.filter_map(|der| X509::from_der(&der).ok()).collect();
+        let encoded = super::pem::certificates(pem).into_iter();
+        let all: Vec<X509> = encoded.filter_map(|der| super::identifiers::decode(&der).ok()).collect();
         let end = |certificate: &X509| certificate.tbs_certificate().validity().not_after.to_unix_duration();
         let renews = |new: &X509, old: &X509| {
             let (a, b) = (new.tbs_certificate(), old.tbs_certificate());

@@ -1,25 +1,23 @@
 //! Parses PEM files: a certificate chain with its private key, and bundles of trusted CA certificates.
+//!
+//! Damaged blocks are skipped. The caller must warn about the [`pem::damaged_blocks`] of each file.
 
 use std::sync::Arc;
 
 use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::Error as MalformedPem;
 use rustls::sign::CertifiedKey;
-use x509_cert::der::{Decode, Encode};
+use x509_cert::der::Encode;
 
 use super::certificate::X509;
-use super::pem::{self, PemError};
-use super::pkcs8;
+use super::pem::{self, DamagedBlock};
 use super::protocol::Protocol;
 use super::rejection::Rejection;
 use super::trust::TrustStore;
+use super::{identifiers, pkcs8};
 
 /// An error from parsing a certificate and its private key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyPairError {
-    /// The certificate file is not valid PEM.
-    #[error("tls: the certificate is not valid PEM: {0}")]
-    CertificatePem(PemError),
     /// The certificate file has no certificate.
     #[error("tls: failed to find any PEM data in certificate input")]
     NoCertificate,
@@ -28,7 +26,7 @@ pub enum KeyPairError {
     Certificate(x509_cert::der::Error),
     /// The key file is not valid PEM.
     #[error("tls: the private key is not valid PEM: {0}")]
-    KeyPem(MalformedPem),
+    KeyPem(DamagedBlock),
     /// The key file has no private key.
     #[error("tls: failed to find any PEM data in key input")]
     NoKey,
@@ -54,19 +52,16 @@ pub fn parse_key_pair(
     key: &[u8],
     protocol: &Protocol,
 ) -> Result<Arc<CertifiedKey>, KeyPairError> {
-    let chain = pem::certificates(certificates).map_err(KeyPairError::CertificatePem)?;
+    let chain = pem::certificates(certificates);
     let Some(first) = chain.first() else {
         return Err(KeyPairError::NoCertificate);
     };
-    let certificate_public_key = X509::from_der(first)
+    let certificate_public_key = identifiers::decode::<X509>(first)
         .and_then(|certificate| certificate.tbs_certificate().subject_public_key_info().to_der())
         .map_err(KeyPairError::Certificate)?;
-    let key = pem::private_key(key).map_err(|error| match error {
-        MalformedPem::NoItemsFound => KeyPairError::NoKey,
-        error => KeyPairError::KeyPem(error),
-    })?;
+    let key = pem::private_key(key).ok_or(KeyPairError::NoKey)?.map_err(KeyPairError::KeyPem)?;
     // As in Go, the contents of the PEM block decide its format, and not its label.
-    let key = PrivateKeyDer::try_from(pkcs8::as_version_1(key.secret_der().to_vec()))
+    let key = PrivateKeyDer::try_from(pkcs8::as_version_1(key))
         .ok()
         .and_then(|key| protocol.provider.key_provider.load_private_key(key).ok())
         .ok_or(KeyPairError::UnsupportedKey)?;
@@ -79,9 +74,6 @@ pub fn parse_key_pair(
 /// An error from parsing a bundle of CA certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum CaBundleError {
-    /// The bundle is not valid PEM.
-    #[error("the CA bundle is not valid PEM: {0}")]
-    Pem(PemError),
     /// A certificate in the bundle cannot be parsed.
     #[error("x509: {0}")]
     Certificate(Rejection),
@@ -94,10 +86,10 @@ pub enum CaBundleError {
 ///
 /// # Errors
 ///
-/// Returns [`CaBundleError`] if the bundle is malformed or contains no certificate.
+/// Returns [`CaBundleError`] if a certificate is malformed, or if the bundle contains none.
 pub fn read_ca_bundle(certificates: &[u8]) -> Result<Arc<TrustStore>, CaBundleError> {
     let mut store = TrustStore::default();
-    for certificate in pem::certificates(certificates).map_err(CaBundleError::Pem)? {
+    for certificate in pem::certificates(certificates) {
         store.add(&certificate).map_err(CaBundleError::Certificate)?;
     }
     if store.is_empty() { Err(CaBundleError::Empty) } else { Ok(Arc::new(store)) }

@@ -19,6 +19,7 @@ mod certificate;
 pub mod client;
 pub mod crl;
 pub mod expiry;
+mod identifiers;
 pub mod identity;
 mod limits;
 pub mod names;

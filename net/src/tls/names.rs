@@ -5,13 +5,13 @@ use core::net::IpAddr;
 use rustls::pki_types::ServerName;
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
-use x509_cert::der::{self, Decode, Tag, Tagged};
-use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::der::oid::db::rfc5280::ID_CE_SUBJECT_ALT_NAME;
+use x509_cert::der::{self, Tag, Tagged};
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::certificate::X509;
+use super::certificate::{X509, alternative_names};
 use super::rejection::Rejection;
-use super::simplified;
+use super::{identifiers, simplified};
 
 /// The names that identify the subject of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,11 +30,13 @@ impl CertNames {
     /// are omitted.
     pub fn of(certificate: &[u8]) -> CertNames {
         let common_name = simplified::subject(certificate).and_then(common_name).unwrap_or_default();
-        let Ok(certificate) = X509::from_der(certificate) else { return CertNames::default() };
-        let certificate = certificate.tbs_certificate();
+        let Ok(certificate) = identifiers::decode::<X509>(certificate) else { return CertNames::default() };
         let mut names = CertNames { common_name, ..CertNames::default() };
-        let alternatives = certificate.get_extension::<SubjectAltName>().ok().flatten();
-        for name in alternatives.map(|(_, names)| names.0).unwrap_or_default() {
+        let mut extensions = certificate.tbs_certificate().extensions().into_iter().flatten();
+        let extension = extensions.find(|extension| extension.extn_id == ID_CE_SUBJECT_ALT_NAME);
+        let alternatives =
+            extension.and_then(|extension| alternative_names(extension.extn_value.as_bytes()).ok());
+        for name in alternatives.unwrap_or_default() {
             match name {
                 GeneralName::DnsName(name) => names.dns.push(name.to_string()),
                 GeneralName::IpAddress(octets) => names.addresses.extend(address(octets.as_bytes())),
@@ -44,19 +46,26 @@ impl CertNames {
         names
     }
 
-    /// Checks that one of the alternative names matches `host`, like Go's `Certificate.VerifyHostname`. A
-    /// wildcard stands for exactly one label, and the common name is ignored.
+    /// Returns whether one of the alternative names matches `host`, like Go's `Certificate.VerifyHostname`.
+    ///
+    /// `host` is an IP address, with or without brackets, or any other text. A wildcard in the certificate stands for
+    /// exactly one label of a valid host name. Any other text, such as a wildcard itself, must be equal to a name apart
+    /// from its case. The common name is ignored.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        match unbracketed.parse::<IpAddr>() {
+            Ok(address) => self.addresses.iter().any(|known| known.to_canonical() == address.to_canonical()),
+            Err(_) => self.dns.iter().any(|pattern| matches(pattern, host)),
+        }
+    }
+
+    /// Checks that the certificate [is valid for](CertNames::is_valid_for) `host`.
     ///
     /// # Errors
     ///
     /// Returns [`Rejection::Host`] if no name matches.
     pub fn check_host(&self, host: &ServerName<'_>) -> Result<(), Rejection> {
-        let is_valid = match host {
-            ServerName::IpAddress(address) => self.addresses.contains(&IpAddr::from(*address)),
-            ServerName::DnsName(name) => self.dns.iter().any(|pattern| matches(pattern, name.as_ref())),
-            _ => false,
-        };
-        if is_valid {
+        if self.is_valid_for(&host.to_str()) {
             return Ok(());
         }
         let names = self.dns.iter().cloned().chain(self.addresses.iter().map(IpAddr::to_string));
@@ -66,11 +75,20 @@ impl CertNames {
 }
 
 fn matches(pattern: &str, host: &str) -> bool {
-    let host = host.strip_suffix('.').unwrap_or(host);
-    match pattern.strip_prefix("*.") {
-        Some(domain) => host.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
-        None => pattern.eq_ignore_ascii_case(host),
+    let (name, domain) = (host.strip_suffix('.').unwrap_or(host), pattern.strip_prefix("*."));
+    if !is_host_name(name) || !is_host_name(domain.unwrap_or(pattern)) {
+        return !["", "."].contains(&host) && pattern.eq_ignore_ascii_case(host);
     }
+    match domain {
+        Some(domain) => name.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
+        None => pattern.eq_ignore_ascii_case(name),
+    }
+}
+
+/// Returns whether Go regards `text` as a host name. It allows underscores, and does not limit any length.
+fn is_host_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    text.split('.').all(|label| !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_allowed))
 }
 
 /// Selects the common name as Go does, so that a certificate identifies the same user in Kontiki as in etcd.
@@ -146,6 +164,32 @@ mod tests {
         for host in ["kube", "b", "x.a.b", "c", "xc", "x.y.c", "x.c.d", "127.0.0.2", "::1"] {
             let expected = format!("certificate is valid for a.b, *.c, 127.0.0.1, not {host}");
             assert_eq!(check(host).unwrap_err().to_string(), expected);
+        }
+    }
+
+    /// The verdicts are those of Go 1.26.
+    #[test]
+    fn any_text_is_compared_with_the_names_as_in_go() {
+        for (name, matching, others) in [
+            ("*.a.b", "*.a.b *.A.B x.a.b x_-.a.b. 1.a.b", "*.a.b. *.b * *x.a.b -x.a.b .a.b x.a.b.."),
+            ("x.a.b", "X.a.b.", "*.a.b *"),
+            ("*", "*", "a a."),
+            ("x*.a", "X*.a", "xy.a"),
+            ("*.*.a", "*.*.a", "x.y.a x.*.a"),
+            ("a.b.", "A.b.", "a.b"),
+            ("*.a.", "*.a.", "x.a x.a."),
+            ("a.1", "a.1 a.1.", "a.2"),
+            ("a:1", "a:1", "a"),
+            (".", "", "."),
+            ("10.0.0.1", "10.0.0.1 [10.0.0.1] ::ffff:10.0.0.1", "10.0.0.1. 010.0.0.1 10.0.0.1:1"),
+            ("::1", "::1 [::1] 0:0::1", "[::1 [::2] ::1%lo"),
+        ] {
+            let names = CertNames::of(&TestCa::new("ca").issue("kube", &[name]).der());
+            for (hosts, expected) in [(matching, true), (others, false)] {
+                for host in hosts.split_whitespace() {
+                    assert_eq!(names.is_valid_for(host), expected, "{host} in a certificate for {name}");
+                }
+            }
         }
     }
 

@@ -5,10 +5,10 @@
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
-use x509_cert::der::Decode;
 
 pub use super::certificate::Purpose;
 use super::certificate::{Certificate, X509};
+use super::identifiers;
 use super::rejection::Rejection;
 use super::trust::TrustStore;
 
@@ -78,7 +78,10 @@ struct Link {
 impl Link {
     fn new(der: &[u8], purpose: Purpose, now: UnixTime) -> Result<Link, ChainError> {
         let parse = || -> Result<Link, Rejection> {
-            Ok(Link { fields: X509::from_der(der)?, checked: Certificate::parse(der)?.check(purpose, now) })
+            Ok(Link {
+                fields: identifiers::decode(der)?,
+                checked: Certificate::parse(der)?.check(purpose, now),
+            })
         };
         parse().map_err(|error| ChainError::Invalid { subject: "a certificate".into(), error: error.into() })
     }

@@ -15,9 +15,10 @@ pub enum Rejection {
     /// The certificate violates the rule of RFC 5280 that the text describes.
     #[error("malformed certificate: {0}")]
     Malformed(&'static str),
-    /// The certificate has a critical extension whose meaning is unknown.
-    #[error("unhandled critical extension {0}")]
-    CriticalExtension(ObjectIdentifier),
+    /// The certificate has a critical extension whose meaning is unknown. Its identifier is missing if the library
+    /// cannot represent it.
+    #[error("unhandled critical extension {}", .0.map_or("with a long identifier".to_owned(), |id| id.to_string()))]
+    CriticalExtension(Option<ObjectIdentifier>),
     /// An issuer is not a CA, or its key usage does not include signing certificates.
     #[error("certificate is not authorized to sign other certificates")]
     NotCa,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rustls::SignatureScheme;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError};
 
@@ -26,8 +26,7 @@ pub enum AllowedNames {
     Any,
     /// The certificate's common name must be one of these.
     CommonNames(Vec<String>),
-    /// The certificate must be valid for one of these host names or IP addresses. Wildcards in the
-    /// certificate apply.
+    /// The certificate must [be valid for](CertNames::is_valid_for) one of these host names or IP addresses.
     Hosts(Vec<String>),
 }
 
@@ -43,8 +42,7 @@ impl AllowedNames {
             AllowedNames::CommonNames(names) => names.contains(&CertNames::of(certificate).common_name),
             AllowedNames::Hosts(hosts) => {
                 let names = CertNames::of(certificate);
-                let mut hosts = hosts.iter().filter_map(|host| ServerName::try_from(host.as_str()).ok());
-                hosts.any(|host| names.check_host(&host).is_ok())
+                hosts.iter().any(|host| names.is_valid_for(host))
             }
         };
         if allowed {
@@ -179,6 +177,8 @@ mod tests {
         check(&AllowedNames::CommonNames(names(&["a", "Kube"])), &client.der(), Some(FAILED));
         check(&AllowedNames::CommonNames(names(&["kube"])), &bad.der(), Some("revoked"));
         check(&AllowedNames::Hosts(names(&["x", "b.kube.cluster"])), &client.der(), None);
+        check(&AllowedNames::Hosts(names(&["*.kube.cluster"])), &client.der(), None);
+        check(&AllowedNames::Hosts(names(&["*.cluster", "*"])), &client.der(), Some(FAILED));
         check(&AllowedNames::Hosts(names(&["127.0.0.1"])), &client.der(), None);
         check(&AllowedNames::Hosts(names(&["kube", "cluster", "127.0.0.2"])), &client.der(), Some(FAILED));
     }

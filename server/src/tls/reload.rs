@@ -8,6 +8,9 @@
 //! As in etcd, a member also starts if it has no means of verifying certificates: its CA file is empty, the
 //! host has no CAs, or its revocation list is unusable. It then trusts no certificate until that is
 //! corrected.
+//!
+//! A member also starts with a damaged block among its certificates, and warns about it. A reload accepts only the
+//! damaged blocks that were there at the start, because a new one usually means that the file is still being written.
 
 use std::fmt;
 use std::fs::{self, Metadata};
@@ -18,6 +21,7 @@ use net::tls::client::{Client, Trust};
 use net::tls::crl::Crl;
 use net::tls::expiry::CertificateExpiry;
 use net::tls::identity::{self, CaBundleError};
+use net::tls::pem::{self, DamagedBlock};
 use net::tls::protocol::Protocol;
 use net::tls::server::Server;
 use net::tls::trust::TrustStore;
@@ -47,6 +51,8 @@ pub struct TlsFiles {
     tls_info: TlsInfo,
     protocol: Protocol,
     stamps: Vec<FileStamp>,
+    /// The fingerprints of the damaged blocks that the files had at startup.
+    known_damage: Vec<u64>,
     /// The number of consecutive polls at which the files were unusable.
     failures: u32,
     /// The error of the last poll, once it has persisted.
@@ -60,6 +66,9 @@ type FileStamp = Option<(u64, u64, u64, (i64, i64), (i64, i64))>;
 /// Handles an error that leaves the member unable to verify certificates. It returns either an empty trust
 /// store, which rejects every certificate, or the error.
 type TrustFallback<'a> = &'a dyn Fn(TlsError) -> Result<Arc<TrustStore>, TlsError>;
+
+/// Handles a damaged block in the file with the given path. The block is skipped unless this returns an error.
+type DamageHandler<'a> = &'a mut dyn FnMut(&str, DamagedBlock) -> Result<(), TlsError>;
 
 /// A reload error is reported after this many consecutive failed polls. A single failure is normal, because a
 /// certificate and its key are not replaced at the same instant.
@@ -86,16 +95,32 @@ impl TlsFiles {
             tls_info.cert_file = certificate;
             tls_info.key_file = key;
         }
-        let mut files =
-            TlsFiles { tls_info, protocol: protocol.clone(), stamps: Vec::new(), failures: 0, error: None };
+        let mut files = TlsFiles {
+            tls_info,
+            protocol: protocol.clone(),
+            stamps: Vec::new(),
+            known_damage: Vec::new(),
+            failures: 0,
+            error: None,
+        };
         files.stamps = files.read_stamps();
-        let configs = files.read(&|error| {
+        let fallback = |error: TlsError| {
             log.warn(
                 "cannot verify certificates, so every certificate is rejected until this is corrected",
                 &[("error", &error.to_string())],
             );
             Ok(Arc::default())
+        };
+        let mut known_damage = Vec::new();
+        let configs = files.read(&fallback, &mut |file, block| {
+            log.warn(
+                "skipping a damaged block of a TLS file, as etcd does; restore the block or remove it",
+                &[("file", &file), ("error", &block.to_string())],
+            );
+            known_damage.push(block.fingerprint);
+            Ok(())
         })?;
+        files.known_damage = known_damage;
         Ok((files, configs))
     }
 
@@ -119,7 +144,10 @@ impl TlsFiles {
             return None;
         }
         self.stamps = stamps;
-        match self.read(&Err) {
+        let mut reject_new_damage = |file: &str, block: DamagedBlock| {
+            if self.known_damage.contains(&block.fingerprint) { Ok(()) } else { Err(invalid(file)(block)) }
+        };
+        match self.read(&Err, &mut reject_new_damage) {
             Ok(configs) => {
                 self.failures = 0;
                 self.error = None;
@@ -142,18 +170,25 @@ impl TlsFiles {
     }
 
     /// Builds the configurations from the current files.
-    fn read(&self, fallback: TrustFallback<'_>) -> Result<TlsConfigs, TlsError> {
+    fn read(
+        &self,
+        fallback: TrustFallback<'_>,
+        on_damage: DamageHandler<'_>,
+    ) -> Result<TlsConfigs, TlsError> {
         let TlsInfo { cert_file, key_file, client_cert_file, client_key_file, allowed, .. } = &self.tls_info;
         let mut expiries = Vec::new();
-        let mut read_certificates = |file: &str, starts_with_leaf| {
-            read(file).inspect(|pem| expiries.extend(CertificateExpiry::of(file, pem, starts_with_leaf)))
+        let mut read_pem = |file: &str| -> Result<Vec<u8>, TlsError> {
+            let contents = read(file)?;
+            pem::damaged_blocks(&contents).into_iter().try_for_each(|block| on_damage(file, block))?;
+            Ok(contents)
         };
         let mut key_pair = |certificate: &str, key: &str| {
             if certificate.is_empty() {
                 return Ok(None);
             }
-            let pair =
-                identity::parse_key_pair(&read_certificates(certificate, true)?, &read(key)?, &self.protocol);
+            let chain = read_pem(certificate)?;
+            expiries.extend(CertificateExpiry::of(certificate, &chain, true));
+            let pair = identity::parse_key_pair(&chain, &read_pem(key)?, &self.protocol);
             pair.map(Some).map_err(invalid(&format!("{certificate}, {key}")))
         };
         let server_cert = key_pair(cert_file, key_file)?;
@@ -163,10 +198,14 @@ impl TlsFiles {
         };
         let cas = match self.tls_info.trusted_ca_file.as_str() {
             "" => None,
-            file => Some(match identity::read_ca_bundle(&read_certificates(file, false)?) {
-                Err(error @ CaBundleError::Empty) => fallback(invalid(file)(error))?,
-                bundle => bundle.map_err(invalid(file))?,
-            }),
+            file => {
+                let bundle = read_pem(file)?;
+                expiries.extend(CertificateExpiry::of(file, &bundle, false));
+                Some(match identity::read_ca_bundle(&bundle) {
+                    Err(error @ CaBundleError::Empty) => fallback(invalid(file)(error))?,
+                    bundle => bundle.map_err(invalid(file))?,
+                })
+            }
         };
         let listener_trust = match server_cert {
             Some(_) => self.listener_trust(cas.clone(), fallback)?,

@@ -401,6 +401,43 @@ fn member_that_cannot_verify_certificates_starts_and_rejects_them_until_its_file
     assert_eq!(poll(), None);
 }
 
+#[test]
+fn damaged_block_is_named_at_the_start_and_only_a_new_one_prevents_a_reload() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let (certificate, key) = (issued.cert.pem(), issued.signing_key.serialize_pem());
+    let tls_info = TlsInfo {
+        cert_file: path("cert"),
+        key_file: path("key"),
+        trusted_ca_file: path("ca"),
+        ..TlsInfo::default()
+    };
+    let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
+    let outputs = vec![crate::telemetry::logging::Output::File(path("log").into())];
+    let log = Logger::open(&Options { outputs, ..Options::default() }).unwrap();
+    let contents = [("cert", &certificate), ("key", &key), ("ca", &certificate)];
+    let write = |name: &str, text: &str| std::fs::write(path(name), text).unwrap();
+    for (name, intact) in contents {
+        contents.iter().for_each(|(name, text)| write(name, text));
+        let (old_damage, new_damage) = (&intact[..100], &intact[..120]);
+        write(name, &format!("{old_damage}\n{intact}"));
+        let (mut files, configs) = TlsFiles::open(&tls_info, &protocol, &log).unwrap();
+        assert!(accepts_itself(&configs), "{name}");
+        log.flush();
+        let text = std::fs::read_to_string(path("log")).unwrap();
+        let warning = text.lines().last().unwrap();
+        assert!(warning.contains(&path(name)) && warning.contains("block at line 1 "), "{warning}");
+
+        write(name, &format!("{intact}\n{old_damage}"));
+        assert!(accepts_itself(&files.reload_if_changed().unwrap().unwrap()), "{name}");
+        write(name, &format!("{intact}{new_damage}"));
+        assert!(files.reload_if_changed().is_none(), "{name}");
+        let error = files.reload_if_changed().unwrap().unwrap_err().to_string();
+        assert!(error.contains(&path(name)), "{error}");
+    }
+}
+
 /// Returns configurations with a self-signed certificate, whose serial number is 7, for each of `revoked_serials`.
 fn configs_revoking<const N: usize>(revoked_serials: [u64; N], log: &Logger) -> [TlsConfigs; N] {
     let dir = tempfile::tempdir().unwrap();

@@ -212,7 +212,6 @@ impl Checker<'_> {
         }
         let pem = self.read(file)?;
         let certificates = net::tls::pem::certificates(&pem);
-        let certificates = certificates.map_err(|error| self.report(file, error, "Correct the file")).ok()?;
         let Some((leaf, intermediates)) = certificates.split_first() else {
             self.report(file, "it contains no PEM certificate", "Name the certificate's file");
             return None;
