@@ -8,6 +8,7 @@ use storage::disk::FileName;
 
 use crate::mvcc::history::chunk::RecordTable;
 use crate::mvcc::history::chunk_cache::ReadCounter;
+use crate::mvcc::history::obsolete::ObsoleteCount;
 use crate::types::{Revision, Seq};
 
 /// The durable description of a finished chunk. It is stored as a row of the index's history table, keyed by
@@ -36,7 +37,8 @@ pub struct ChunkInfo {
     pub region: u32,
     /// Number of records in the chunk, which is at least 1.
     pub records: u32,
-    /// Number of those records that reclaim has counted as obsolete.
+    /// Number of those records that reclaim has counted as obsolete. If they are larger than the others, it is the
+    /// number of average records that would take their space.
     pub obsolete: u32,
 }
 
@@ -84,8 +86,7 @@ impl ChunkInfo {
         (ordered && fits && info.records > 0 && info.obsolete <= info.records).then_some(info)
     }
 
-    /// Estimates the bytes taken by obsolete records, assuming that all records in the chunk have the same
-    /// size.
+    /// Estimates the bytes taken by obsolete records. The result is too high if they are smaller than the others.
     pub fn obsolete_bytes(&self) -> u64 {
         u64::from(self.region) * u64::from(self.obsolete) / u64::from(self.records)
     }
@@ -101,6 +102,8 @@ impl ChunkInfo {
 pub(crate) struct FinishedChunk {
     /// The chunk's range and location.
     pub info: ChunkInfo,
+    /// The count from which [`ChunkInfo::obsolete`] is derived.
+    pub obsolete: ObsoleteCount,
     /// The chunk's record table, once it has been built or loaded.
     pub table: Option<Arc<RecordTable>>,
     /// The buffer in which the chunk was built, while the chunk is unwritten or cached.
@@ -124,6 +127,7 @@ impl FinishedChunk {
     pub(crate) fn cold(info: ChunkInfo) -> FinishedChunk {
         FinishedChunk {
             info,
+            obsolete: ObsoleteCount::of(&info),
             table: None,
             bytes: None,
             buffer_bytes: info.region as usize,

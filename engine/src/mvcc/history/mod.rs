@@ -32,7 +32,7 @@
 //! - `fetch` decides what a cache miss loads, `purpose` says why, and `prefetch` overlaps the loads of a reader.
 //! - `delta` keeps the copies on frontend threads up to date.
 //! - `import` builds a new history from a snapshot.
-//! - `rewrite` provides the operations that reclaim needs.
+//! - `rewrite` provides the operations that reclaim needs, and `obsolete` counts what it can free.
 //!
 //! `docs/internals/formats/history.md` describes the design.
 
@@ -48,6 +48,7 @@ mod fetch;
 mod flush;
 pub(crate) mod import;
 mod jump;
+mod obsolete;
 pub(crate) mod prefetch;
 pub(crate) mod purpose;
 pub mod record;
@@ -471,6 +472,7 @@ impl History {
         let reserved_bytes = active.region();
         let (bytes, table) = active.finish();
         let (region, bytes) = (bytes.len(), Bytes::from(bytes));
+        let obsolete = std::mem::take(&mut self.rewrites.active_obsolete);
         let info = ChunkInfo {
             first_seq,
             last_seq: table.last_seq(),
@@ -480,7 +482,7 @@ impl History {
             offset: self.offset,
             region: region as u32,
             records: table.len() as u32,
-            obsolete: std::mem::take(&mut self.rewrites.active_obsolete),
+            obsolete: obsolete.for_row(region as u32, table.len() as u32),
         };
         let at = self.offset + self.submitted as u64;
         self.write_queue.write(self.segment, at, bytes.slice(self.submitted..), Some(first_seq));
@@ -490,7 +492,7 @@ impl History {
             self.write_queue.write(self.segment, at, Bytes::from(vec![0; BLOCK_SIZE]), None);
         }
         self.unwritten_spare_bytes += buffer_bytes - region;
-        let slot = FinishedChunk { buffer_bytes, ..FinishedChunk::unwritten(info, table, bytes) };
+        let slot = FinishedChunk { buffer_bytes, obsolete, ..FinishedChunk::unwritten(info, table, bytes) };
         self.push_delta(|| HistoryDelta::Finished(slot.clone()));
         self.records.finished.push(slot);
         self.new_rows.push(first_seq);

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::chunk::{PackedChunk, RecordTable};
 use super::delta::HistoryDelta;
 use super::directory::{ChunkInfo, FinishedChunk};
+use super::obsolete::ObsoleteCount;
 use super::record::Record;
 use super::{History, HistoryError, Records, corrupt_record_message, parse_table};
 use crate::mvcc::CacheMiss;
@@ -29,8 +30,8 @@ pub(super) struct Rewrites {
     next_location: Option<(u64, u64)>,
     /// Segments that no checkpoint references. They are deleted as soon as no read of them is in flight.
     deletable_segments: Vec<u64>,
-    /// Number of obsolete records in the active chunk.
-    pub active_obsolete: u32,
+    /// The obsolete records in the active chunk.
+    pub active_obsolete: ObsoleteCount,
     /// Estimated bytes of obsolete records in all finished chunks.
     obsolete_bytes: u64,
 }
@@ -127,12 +128,18 @@ impl History {
     ///
     /// The active chunk has no row in the index, so a checkpoint stores this count in reclaim's own row.
     pub fn active_obsolete(&self) -> u32 {
-        self.rewrites.active_obsolete
+        self.rewrites.active_obsolete.records
     }
 
     /// Restores [`History::active_obsolete`] from the checkpoint that was opened.
     pub fn set_active_obsolete(&mut self, obsolete: u32) {
-        self.rewrites.active_obsolete = obsolete;
+        self.rewrites.active_obsolete = ObsoleteCount { records: obsolete, bytes: 0 };
+    }
+
+    /// Returns the number of records in all chunks that have been counted as obsolete.
+    #[cfg(test)]
+    pub(crate) fn obsolete_records(&self) -> u32 {
+        self.records.finished.iter().map(|slot| slot.obsolete.records).sum::<u32>() + self.active_obsolete()
     }
 
     /// Summarizes up to `max` records in `next..=last`, and returns them with the sequence number to continue
@@ -214,6 +221,16 @@ impl History {
         Ok(())
     }
 
+    /// Checks that [`History::mark_obsolete`] can find the size of record `seq`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CacheMiss::Table`] if the table of its chunk has not been loaded since the start.
+    pub(crate) fn require_size(&self, seq: Seq) -> Result<(), CacheMiss> {
+        let unloaded = self.records.finished.find_by_seq(seq).filter(|slot| slot.table.is_none());
+        unloaded.map_or(Ok(()), |slot| Err(CacheMiss::Table(slot.info.first_seq)))
+    }
+
     /// Counts record `seq` as obsolete.
     ///
     /// If the record is in a finished chunk, returns that chunk's first sequence number, because its index
@@ -222,13 +239,14 @@ impl History {
         if let Some(active) = &self.records.active
             && seq >= active.table().first_seq()
         {
-            self.rewrites.active_obsolete += 1;
+            self.rewrites.active_obsolete.add(active.table().extent(seq, active.filled()));
             return None;
         }
         let slot = self.records.finished.find_by_seq_mut(seq)?;
         self.rewrites.obsolete_bytes -= slot.info.obsolete_bytes();
-        // Clamp the count, so that a counting error cannot produce an invalid row.
-        slot.info.obsolete = (slot.info.obsolete + 1).min(slot.info.records);
+        let extent = slot.extent(seq);
+        slot.obsolete.add(extent);
+        slot.info.obsolete = slot.obsolete.for_row(slot.info.region, slot.info.records);
         self.rewrites.obsolete_bytes += slot.info.obsolete_bytes();
         Some(slot.info.first_seq)
     }
@@ -250,11 +268,13 @@ impl History {
 
     /// Finishes the active chunk early so that reclaim can rewrite it, and returns its first sequence number.
     ///
-    /// Does nothing and returns `None` unless at least half of the chunk's records are obsolete, the chunk is
-    /// at least one eighth full, and no transaction is open.
+    /// Does nothing and returns `None` unless at least half of the chunk's records or bytes are obsolete, the chunk
+    /// is at least one eighth full, and no transaction is open.
     pub fn finish_if_mostly_obsolete(&mut self) -> Option<Seq> {
         let active = self.records.active.as_ref()?;
-        let is_mostly_obsolete = u64::from(self.rewrites.active_obsolete) * 2 >= u64::from(active.records());
+        let ObsoleteCount { records, bytes } = self.rewrites.active_obsolete;
+        let is_mostly_obsolete =
+            u64::from(records) * 2 >= u64::from(active.records()) || bytes * 2 >= active.filled() as u64;
         if self.in_transaction
             || !is_mostly_obsolete
             || active.filled() * EARLY_FINISH_DIVISOR < self.config.chunk_bytes
@@ -301,7 +321,7 @@ impl History {
     /// data that is no longer in use.
     pub(crate) fn segments_with_obsolete_data(&self) -> BTreeSet<u64> {
         let counted = self.records.chunks().filter(|info| info.obsolete > 0).map(|info| info.segment);
-        let active = (self.rewrites.active_obsolete > 0).then_some(self.segment);
+        let active = (self.active_obsolete() > 0).then_some(self.segment);
         counted
             .chain(active)
             .chain(self.segments.with_unused_data())

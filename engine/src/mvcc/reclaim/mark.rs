@@ -98,8 +98,7 @@ impl Reclaim {
     /// Counts the records that `record` makes obsolete: the previous version of its key, and the record
     /// itself if it is a tombstone below the watermark.
     ///
-    /// The index access, which can have a cache miss, comes before any counting so that a retry counts
-    /// nothing twice.
+    /// Whatever can have a cache miss comes before any counting, so that a retry counts nothing twice.
     fn mark_for_record<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
@@ -107,6 +106,13 @@ impl Reclaim {
         record: &RecordSummary,
     ) -> Result<(), CacheMiss> {
         let watermark = self.watermark();
+        // Two kinds of record are skipped. For records at the previous watermark, the previous scan has
+        // counted `prev`. For a record that creates its key, `prev` is a tombstone, which is counted when the
+        // scan reaches it.
+        let superseded = record.prev.filter(|_| record.main > self.marked && !record.creates);
+        if let Some(prev) = superseded {
+            history.require_size(prev)?;
+        }
         if let Some(key) = record.tombstone.as_ref().filter(|_| is_obsolete_tombstone(record.main, watermark))
         {
             if index.get(key)?.is_some_and(|entry| entry.seq == record.seq) {
@@ -115,13 +121,7 @@ impl Reclaim {
             }
             self.mark_obsolete(history, record.seq);
         }
-        // Two kinds of record are skipped. For records at the previous watermark, the previous scan has
-        // counted `prev`. For a record that creates its key, `prev` is a tombstone, which is counted when the
-        // scan reaches it.
-        if record.main > self.marked
-            && !record.creates
-            && let Some(prev) = record.prev
-        {
+        if let Some(prev) = superseded {
             self.mark_obsolete(history, prev);
         }
         Ok(())

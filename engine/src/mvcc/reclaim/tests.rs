@@ -106,8 +106,7 @@ fn compare(world: &mut World, model: &Model, watermark: Revision) {
 /// Checks the store after reclaim has finished: each remaining obsolete record is counted, deleted keys have
 /// left the index, and the index has a row for each chunk.
 fn compare_done(world: &mut World, model: &Model, watermark: Revision) {
-    let counted: u64 = world.store.history().records().chunks().map(|info| u64::from(info.obsolete)).sum();
-    let counted = counted + u64::from(world.store.history().active_obsolete());
+    let counted = u64::from(world.store.history().obsolete_records());
     let is_stored = |world: &mut World, seq| world.read(|view| Ok(view.history.record(seq)?.is_some()));
     let obsolete: Vec<Seq> =
         model.0.keys().copied().filter(|seq| model.is_obsolete(*seq, watermark)).collect();
