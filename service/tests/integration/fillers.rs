@@ -91,6 +91,57 @@ fn keys_that_multiply_can_be_updated_and_deleted_and_then_created_again() {
     });
 }
 
+/// Compacts at the current revision.
+fn compact(node: &mut Node, client: usize) {
+    let revision = node.replica.store().published_revision().0;
+    let request = pb::CompactionRequest { revision, physical: false };
+    node.call::<pb::CompactionResponse>(client, COMPACT, &request).unwrap();
+}
+
+/// The old versions are a small share of the records, but nearly all of the bytes.
+#[test]
+fn compaction_frees_large_old_versions_between_many_small_keys() {
+    for is_restarted in [false, true] {
+        let mut node = Node::with(configure);
+        let mut client = node.connect(WINDOW);
+        let state = put("/registry/configmaps/state", &"s".repeat(40_000));
+        let mut events = (0..).map(|number| put(&format!("/registry/events/{number}"), "e"));
+        for _ in 0..2 {
+            fill(|_| {
+                events.by_ref().take(20).for_each(|event| write(&mut node, client, &event).unwrap());
+                write(&mut node, client, &state)
+            });
+            if is_restarted {
+                node = node.restart(configure);
+                client = node.connect(WINDOW);
+            }
+            compact(&mut node, client);
+            assert_eq!(write(&mut node, client, &state), Ok(()));
+            node.advance_time(Duration::from_secs(1));
+            node.run_until_idle();
+            let size = node.replica.store().db_size();
+            assert!(size < QUOTA_BYTES / 2, "{size} bytes are left, restarted: {is_restarted}");
+        }
+    }
+}
+
+/// Below the quota, reclaim would leave that much of each chunk obsolete.
+#[test]
+fn filler_continues_when_a_tenth_of_the_older_keys_is_deleted_and_compacted() {
+    const PODS: usize = 400;
+    let mut node = Node::with(configure);
+    let client = node.connect(WINDOW);
+    let pod = |number| put(&format!("/registry/pods/{number}"), &"p".repeat(1800));
+    (0..PODS).for_each(|number| write(&mut node, client, &pod(number)).unwrap());
+    let refused = fill(|number| write(&mut node, client, &report(number)));
+    for number in (0..PODS).step_by(8) {
+        let delete = pb::DeleteRangeRequest { key: pod(number).key, ..Default::default() };
+        node.call::<pb::DeleteRangeResponse>(client, DELETE, &delete).unwrap();
+    }
+    compact(&mut node, client);
+    assert_eq!(write(&mut node, client, &report(refused)), Ok(()));
+}
+
 #[test]
 fn filler_stays_refused_after_crashes_and_restarts() {
     // The growth comes from the WAL alone, or from a checkpoint in the midst of the counting and the WAL after it.

@@ -8,7 +8,9 @@ use crate::mvcc::history::directory::ChunkInfo;
 use crate::types::Seq;
 
 /// Specifies how much copying reclaim accepts in order to free space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+///
+/// Among the first three modes, each selects no chunk that a later one would leave.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReclaimMode {
     /// Obsolete records may take half of the history. While keys are being overwritten, most of the records
     /// that a rewrite would copy become obsolete by themselves, so waiting saves disk writes (Rosenblum and

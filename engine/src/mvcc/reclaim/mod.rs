@@ -13,7 +13,7 @@
 //! stays until the next scan, because a watch that starts at that revision must deliver it. etcd keeps it as
 //! well.
 //!
-//! The scan does not flag individual records. It only increments a counter for each chunk.
+//! The scan does not flag individual records. It only adds up their number and their size for each chunk.
 //!
 //! # Rewriting chunks
 //!
@@ -25,7 +25,7 @@
 //!
 //! In [`ReclaimMode::Lazy`], the first two limits are fifteen sixteenths and one half.
 //!
-//! The active chunk is finished early if half of its records are obsolete. In a small store it may be the
+//! The active chunk is finished early if half of it is obsolete. In a small store it may be the
 //! entire history, and a compaction must be able to bring such a store back under its quota.
 //!
 //! A rewrite (`rewrite`) decides again for each record whether it is needed, using the index and the version
@@ -204,13 +204,9 @@ impl Reclaim {
         self.mode
     }
 
-    /// Returns whether a selection is known to find no chunk. The lazy mode selects no chunk that the eager
-    /// mode leaves.
+    /// Returns whether a selection is known to find no chunk.
     fn has_nothing_to_rewrite(&self) -> bool {
-        self.exhausted_in.is_some_and(|mode| match self.mode {
-            ReclaimMode::Thorough => mode == ReclaimMode::Thorough,
-            _ => mode == self.mode || mode == ReclaimMode::Eager,
-        })
+        self.exhausted_in.is_some_and(|mode| mode >= self.mode)
     }
 
     /// Creates the state machine from the state that a checkpoint stored.

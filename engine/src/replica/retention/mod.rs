@@ -89,6 +89,7 @@ impl Retention {
             is_idle: shared.applies.is_idle(now),
             is_half_full: space.is_half_full(&shared.store),
             is_nearly_full: space.is_nearly_full(&shared.store),
+            is_full: space.is_full(&shared.store),
             is_space_scarce: space.is_scarce(),
             space_needs_checkpoint: space.needs_checkpoint(),
         };

@@ -74,6 +74,8 @@ pub(super) struct ReclaimInput {
     pub is_half_full: bool,
     /// Whether the database has reached seven eighths of its quota. Hash parts must not take the rest.
     pub is_nearly_full: bool,
+    /// Whether the database has reached its quota, or a write waits for room.
+    pub is_full: bool,
     /// Whether the space that the reserve file occupied may be all that is free.
     pub is_space_scarce: bool,
     /// Whether a checkpoint is due in order to free WAL segments.
@@ -283,14 +285,15 @@ impl ReclaimTask {
         Ok(unpublished_removals >= UNPUBLISHED_REMOVALS_MAX || (!self.unfinished && !store.is_published()))
     }
 
-    /// Makes reclaim lazy if records are becoming obsolete and nothing needs their space yet.
+    /// Makes reclaim lazy if records are becoming obsolete and nothing needs their space yet. At the quota, the eighth that
+    /// it usually leaves would take most of the quota's reserve.
     fn update_mode(&mut self, input: &ReclaimInput, store: &mut WritableStore) {
         self.is_awaited &=
             self.urgent_compaction.is_some_and(|urgent| !store.reclaim_state().is_done(urgent));
         store.pause_hash_parts(input.is_nearly_full);
         store.set_reclaim_mode(if input.is_space_scarce {
             ReclaimMode::LowSpace
-        } else if self.is_thorough {
+        } else if self.is_thorough || input.is_full {
             ReclaimMode::Thorough
         } else if self.is_awaited || input.is_idle || input.is_half_full {
             ReclaimMode::Eager

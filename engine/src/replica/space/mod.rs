@@ -114,6 +114,11 @@ impl Space {
         self.quota.is_reached(store.db_size() / 7 * 8)
     }
 
+    /// Returns whether the database has reached its quota, or a write waits for room.
+    pub(super) fn is_full(&self, store: &WritableStore) -> bool {
+        self.quota.is_reached(store.db_size()) || self.awaits_reclaim()
+    }
+
     /// Returns the writes that are refused because they have been filling `store`, largest growth first.
     pub(super) fn fillers<'a>(&self, store: &'a WritableStore) -> Vec<Filler<'a>> {
         demand::fillers(&self.quota, store)
