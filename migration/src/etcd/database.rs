@@ -90,6 +90,21 @@ impl DatabaseFile {
         Ok((scheduled <= finished).then_some(finished))
     }
 
+    /// Returns whether the versions of keys take at least `bytes_min`. It reads no further than that.
+    pub(crate) fn has_version_bytes(&self, bytes_min: u64) -> Result<bool, ImportError> {
+        /// The bytes that a version takes in Kontiki's store besides its row, roughly.
+        const OVERHEAD_BYTES: u64 = 128;
+        let read_at = |buffer: &mut [u8], offset: u64| self.read_at(buffer, offset);
+        let database = Database::open(&read_at, self.len, true).map_err(|error| self.error(error))?;
+        let mut bytes = 0;
+        // An error of `None` only ends the reading.
+        let end = database.for_each_row::<Option<read::Error>>("key", |_, value| {
+            bytes += OVERHEAD_BYTES + value.len() as u64;
+            if bytes < bytes_min { Ok(()) } else { Err(None) }
+        });
+        end.err().flatten().map_or(Ok(bytes >= bytes_min), |error| Err(self.error(error)))
+    }
+
     /// Converts and checks the part of `log` that continues this database, whose state is `stored`. `wal` is the directory of
     /// the log.
     pub(crate) fn continuation(

@@ -120,6 +120,14 @@ pub enum Unfit {
         .0 >> 20
     )]
     TooOld(u64),
+    /// A compaction has removed nearly all of the store's data from etcd's database.
+    #[error("etcd has since compacted most of the prepared store's data away, so a full import is faster")]
+    Shrunk,
+    /// etcd's database lacks the version that the text describes.
+    #[error(
+        "etcd's last compaction has removed {0}, which it should have kept. If you need that key, put it again"
+    )]
+    LostVersion(String),
     /// The store would fill this percentage of the quota.
     #[error(
         "the prepared store would fill {0} % of the quota, including the compacted versions that it still holds"

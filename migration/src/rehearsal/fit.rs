@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use engine::mvcc::RowKey;
 use storage::wal::EntryId;
 
 use super::directory::PREPARED;
@@ -22,6 +23,14 @@ use crate::quota::QuotaUsage;
 /// The bounds of a [`Backlog`]. Less than the first takes no noticeable time, and the second limits the memory.
 const BACKLOG_BYTES_MIN: u64 = 8 << 20;
 const BACKLOG_BYTES_MAX: u64 = 4 * OLDER_BYTES_MAX;
+
+/// etcd's data has *shrunk* if it is less than the prepared store divided by this. The same data can be several times
+/// as large in the store.
+const SHRUNK_DIVISOR: u64 = 8;
+/// The bounds of that limit. A smaller one belongs to a store that takes no noticeable time, and the switch may read as much
+/// of etcd's database as the larger one.
+const SHRUNK_BYTES_MIN: u64 = 2 << 20;
+const SHRUNK_BYTES_MAX: u64 = 64 << 20;
 
 /// The percentage of the quota at which a store is refused although a full import would fit. Even thorough reclaim
 /// leaves some obsolete versions, so a store that a full import brings to 85 % fills about 93 %.
@@ -87,6 +96,25 @@ pub(super) fn check_backlog(record: &Record, wal: &Path, stored: &StoredState) -
     }
 }
 
+/// Checks that etcd's database `file`, whose state is `stored`, has not shrunk to a small part of the store of `record`.
+///
+/// The [`Backlog`] does not show this, because a few short entries can delete and compact any amount of data. The switch
+/// would have to go through all of it, whereas a full import reads only what is left.
+pub(super) fn check_not_shrunk(
+    record: &Record,
+    file: &DatabaseFile,
+    stored: &StoredState,
+) -> Result<(), CatchUpError> {
+    let bytes_min = (record.size.live_bytes / SHRUNK_DIVISOR).min(SHRUNK_BYTES_MAX);
+    if bytes_min < SHRUNK_BYTES_MIN || stored.applied == record.compared() {
+        return Ok(());
+    }
+    // Regular compactions lag behind a running rehearsal, so its switch reads nothing here.
+    let compacted = file.finished_compaction()?.and_then(|row| RowKey::parse(&row));
+    let is_overtaken = compacted.is_some_and(|(main, ..)| main >= record.revision());
+    if is_overtaken && !file.has_version_bytes(bytes_min)? { Err(Unfit::Shrunk.into()) } else { Ok(()) }
+}
+
 /// Checks that a store of `size` leaves enough of the quota free when `entry_bytes` have been applied to it.
 pub(super) fn check_room(size: StoreSize, entry_bytes: u64, limits: ApplyLimits) -> Result<(), Unfit> {
     let usage = |bytes: u64| QuotaUsage { store_bytes: bytes + entry_bytes, quota_bytes: limits.quota_bytes };
@@ -112,8 +140,10 @@ pub fn predict_switch(
     let predict = || -> Result<EntryId, CatchUpError> {
         // The record comes first, because it would otherwise get ahead of the database.
         let record = Record::read(&paths.member.join(PREPARED), limits)?;
-        let stored = DatabaseFile::open(paths.database(), EtcdState::Running)?.read_state()?;
+        let file = DatabaseFile::open(paths.database(), EtcdState::Running)?;
+        let stored = file.read_state()?;
         check_backlog(&record, &paths.etcd_wal, &stored)?;
+        check_not_shrunk(&record, &file, &stored)?;
         check_room(record.size, 0, limits)?;
         Ok(record.compared())
     };

@@ -202,6 +202,7 @@ impl<'a> PreparedStore<'a> {
         self.ambiguous.take_if(|_| compared.is_ok());
         compared.map_err(|error| match error {
             CompareError::Different(description) => CatchUpError::Different(description),
+            CompareError::Lost(version) => Unfit::LostVersion(version).into(),
             CompareError::Database(error) => file.error(error).into(),
             CompareError::Store(error) => unusable(error).into(),
         })

@@ -9,7 +9,8 @@ use storage::wal::{Entry, EntryId};
 
 use super::directory::PreparedDir;
 use super::error::{CatchUpError, Unfit};
-use super::fit::{check_backlog, check_room};
+use super::fit::{check_backlog, check_not_shrunk, check_room};
+use super::record::Record;
 use super::store::PreparedStore;
 use crate::etcd::database::{DatabaseFile, EtcdState};
 use crate::etcd::entry::{ApplyLimits, Effect, convert};
@@ -42,13 +43,15 @@ pub(crate) fn catch_up(
     if let Some(description) = dir.difference() {
         return Err(CatchUpError::Different(description));
     }
-    let mut store = PreparedStore::open(dir, limits, &|_| Ok(()))?;
-    let record = store.record.clone();
+    let record = Record::read(dir.path(), limits)?;
     let segments = open_segments(&paths.etcd_wal, EtcdState::Stopped)?;
     let database = DatabaseFile::open(paths.database(), EtcdState::Stopped)?;
     let stored = database.read_state()?;
     let applied = stored.applied;
     check_backlog(&record, &paths.etcd_wal, &stored)?;
+    check_not_shrunk(&record, &database, &stored)?;
+    // A store that these checks refuse must not cost the time and the memory of opening it.
+    let mut store = PreparedStore::open(dir, limits, &|_| Ok(()))?;
     let mut log = EtcdLog::of(record.identity());
     log.hard_state = record.hard_state();
     // In another log, the position may be in the middle of a record. A full import finds any real damage.

@@ -14,7 +14,7 @@ use super::record::Record;
 use super::tail::WalTail;
 use super::*;
 use crate::error::ImportError;
-use crate::etcd::database::EtcdState;
+use crate::etcd::database::{DatabaseFile, EtcdState};
 use crate::etcd::entry::ApplyLimits;
 use crate::etcd::member::EtcdMember;
 use crate::etcd::wal::WalPosition;
@@ -331,6 +331,33 @@ fn compacted_versions_do_not_count_against_the_quota() {
     }
 }
 
+/// One short entry compacts the 100 large versions of the store, up to the last or only in part.
+#[test]
+fn store_whose_data_etcd_has_nearly_all_compacted_is_used_only_after_another_run() {
+    let value = "v".repeat(200_000);
+    let dir = EtcdDir::new(&database_after(102, &value, &[]), &log(102, "v"));
+    dir.prepare().unwrap();
+    let compact_at = |revision: u64| {
+        let versions: Vec<_> = (revision..=100).map(|revision| version(revision, &value)).collect();
+        let marks = ["scheduledCompactRev", "finishedCompactRev"]
+            .map(|name| ("meta", name, versions[0].0.as_bytes()));
+        let rows = versions.iter().map(|(key, value)| ("key", key.as_str(), value.as_slice())).chain(marks);
+        let compaction = request(7, &message(&[(1, revision)], &[]));
+        let log = log(102, "v").entry(103, 2, 0, &compaction).state(2, 103);
+        dir.replace(&database(103, 2, &rows.collect::<Vec<_>>()), &log);
+    };
+    compact_at(50);
+    assert_eq!(dir.predict(None).unwrap(), 102);
+    compact_at(100);
+    assert!(matches!(dir.predict(None), Err(Unfit::Shrunk)));
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::Shrunk))));
+    let file = DatabaseFile::open(dir.member().join("snap/db"), EtcdState::Running).unwrap();
+    assert_eq!([200_000, 300_000].map(|bytes| file.has_version_bytes(bytes).unwrap()), [true, false]);
+
+    assert_eq!(dir.prepare().unwrap().1, [""; 0]);
+    dir.catch_up().unwrap();
+}
+
 #[test]
 fn store_that_fills_the_quota_is_refused_as_predicted() {
     let value = "v".repeat(100_000);
@@ -398,6 +425,22 @@ fn version_that_etcd_has_lost_is_cured_by_the_advised_compaction() {
     }
     assert!(matches!(compacted_at(1).import(), Err(ImportError::Damaged(..))));
     compacted_at(3).import().unwrap();
+}
+
+/// A transaction at revision 4 deletes all keys and creates `k` again. etcd's compaction there removes the new version.
+#[test]
+fn version_that_etcd_loses_before_it_is_compared_disqualifies_nothing() {
+    let delete = message(&[], &[(3, &message(&[], &[(1, b"a"), (2, b"\0")]))]);
+    let put = message(&[], &[(2, &message(&[], &[(1, b"k"), (2, b"v")]))]);
+    let txn = request(6, &message(&[], &[(2, &delete), (2, &put)]));
+    let log = log(5, "v").entry(6, 2, 0, &txn).entry(7, 2, 0, &request(7, &message(&[(1, 4)], &[])));
+    let mark = version(4, "").0;
+    let rows = ["scheduledCompactRev", "finishedCompactRev"].map(|name| ("meta", name, mark.as_bytes()));
+    let dir = EtcdDir::prepared();
+    dir.replace(&database(7, 2, &rows), &log.state(2, 7));
+    assert!(matches!(dir.catch_up(), Err(CatchUpError::Unfit(Unfit::LostVersion(_)))));
+    let builds = dir.prepare().unwrap().1;
+    assert!(matches!(&builds[..], [reason] if reason.contains(r#""k" at revision 4"#)), "{builds:?}");
 }
 
 #[test]

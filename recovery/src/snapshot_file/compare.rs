@@ -31,6 +31,9 @@ pub enum CompareError {
     /// The contents differ in the way that the text describes. It names keys and users, but no value or password.
     #[error("{0}")]
     Different(String),
+    /// etcd lacks the version that the text describes, probably because its last compaction has lost it.
+    #[error("{0}")]
+    Lost(String),
     /// etcd's database cannot be read.
     #[error(transparent)]
     Database(#[from] read::Error),
@@ -49,7 +52,7 @@ type Row = (RowKey, Vec<u8>);
 ///
 /// # Errors
 ///
-/// Returns [`CompareError::Different`] for the first difference, and another error if a read fails.
+/// Returns [`CompareError::Different`] or [`CompareError::Lost`] for the first difference, and another error if a read fails.
 pub fn compare(
     follower: &mut PassiveFollower,
     disk: &mut dyn Disk,
@@ -142,7 +145,7 @@ impl StoreReader<'_> {
                     return Err(differs_at(key, value, "differs from etcd's"));
                 }
                 Some((next, next_value)) if **next < *key => {
-                    return Err(differs_at(next, next_value, "is not in etcd"));
+                    return Err(missing_in_etcd(next, next_value, state.compacted));
                 }
                 _ if is_compacting && main <= state.compacted => return Ok(()),
                 _ => return Err(differs_at(key, value, "is only in etcd")),
@@ -152,7 +155,7 @@ impl StoreReader<'_> {
             Ok(())
         })?;
         if let Some((key, value)) = ours.peek(self)? {
-            return Err(differs_at(key, value, "is not in etcd"));
+            return Err(missing_in_etcd(key, value, state.compacted));
         }
         check_equal("the revision", state.revision.0, revision.max(Revision::INITIAL).0)?;
         Ok(count)
@@ -223,9 +226,25 @@ fn different(subject: &str, ours: String, theirs: String) -> CompareError {
     CompareError::Different(format!("{subject} is {ours} in Kontiki and {theirs} in etcd"))
 }
 
-/// Describes a version by the key and the value of its row, and says what its `problem` is.
+/// Returns the error for a version that only the store has, given the key and the value of its row.
+///
+/// If a transaction deletes a key and creates it again, etcd's compaction at exactly that revision removes the new version.
+fn missing_in_etcd(row: &[u8], value: &[u8], compacted: Revision) -> CompareError {
+    let follows_a_change = RowKey::parse(row).is_some_and(|(main, sub, _)| main == compacted && sub > 0);
+    if follows_a_change && KeyValue::parse(value).is_some_and(|kv| kv.version == 1) {
+        CompareError::Lost(describe(row, value))
+    } else {
+        differs_at(row, value, "is not in etcd")
+    }
+}
+
 fn differs_at(row: &[u8], value: &[u8], problem: &str) -> CompareError {
+    CompareError::Different(format!("{} {problem}", describe(row, value)))
+}
+
+/// Describes a version by the key and the value of its row.
+fn describe(row: &[u8], value: &[u8]) -> String {
     let key = KeyValue::parse(value).unwrap_or_default().key.escape_ascii();
     let revision = RowKey::parse(row).map_or(0, |(main, ..)| main.0);
-    CompareError::Different(format!("the version of the key \"{key}\" at revision {revision} {problem}"))
+    format!("the version of the key \"{key}\" at revision {revision}")
 }

@@ -113,6 +113,9 @@ fn preparation_whose_part_of_the_wal_was_purged_is_not_used() -> Result<()> {
         voter.prepare()?;
         let mut client = voter.client()?;
         (0..150).try_for_each(|_| expect_ok(client.put(b"large", &vec![1; 1 << 20])).map(drop))?;
+        // A store that had these versions would not be used after the next compaction either.
+        let revision = expect_ok(client.status())?.header.unwrap_or_default().revision;
+        expect_ok(client.compact(revision, true))?;
         // etcd purges its WAL when it starts, and otherwise only every 30 seconds.
         let voter = voter.restart(etcd, |_| Ok(()))?;
         let first = voter.server.site().member_dir().join("wal/0000000000000000-0000000000000000.wal");
