@@ -76,7 +76,8 @@ fn filler_is_named_with_each_step_until_it_can_write_again() -> Result<()> {
 }
 
 #[test]
-fn store_in_its_reserve_is_restored_undone_into_and_rolled_back_with_the_named_quota() -> Result<()> {
+fn store_in_its_reserve_is_backed_up_restored_undone_into_and_rolled_back_with_the_named_quota() -> Result<()>
+{
     let (tools, scratch) = (Tools::find()?, Scratch::new("reserve")?);
     let (binary, offline) =
         (without_fsync(tools.kontiki.clone()), Shell { tools: &tools, flags: String::new() });
@@ -84,13 +85,22 @@ fn store_in_its_reserve_is_restored_undone_into_and_rolled_back_with_the_named_q
     let shell = tools.with(format!("--endpoints {}", server.client()));
     enter_reserve(server.client())?;
 
-    let (file, copy) = (scratch.path().join("saved.db").display().to_string(), Site::new("reserve")?);
+    let [file, target] = ["saved.db", "backup"].map(|name| scratch.path().join(name).display().to_string());
     shell.etcdctl(&format!("snapshot save {file}"))?;
-    let restore =
-        format!("utl snapshot restore {file} --bump-revision 0 --data-dir {}", copy.data_dir().display());
-    let quota = named_quota(&offline.kontiki(&restore)?.succeeds())?;
-    let restored = Server::start_at(&binary, copy, &[&quota]).map_err(|(error, _)| error)?;
-    expect_ok(Client::open(restored.client())?.put(b"/app/jobs/new", &[b'v'; 50_000]))?;
+    let mut backup = shell.spawn(&format!("backup run --to {target}"))?;
+    assert!(backup.wait_for_line("saved a snapshot", HANG_TIMEOUT), "{:?}", backup.lines());
+    backup.terminate()?;
+    for restore in [format!("utl snapshot restore {file}"), format!("backup restore --from {target}")] {
+        let copy = Site::new("reserve")?;
+        let restore = format!("{restore} --bump-revision 0 --data-dir {}", copy.data_dir().display());
+        let quota = named_quota(&offline.kontiki(&restore)?.succeeds())?;
+        // With its old quota, the restored member takes small writes, and raises no alarm.
+        let restored = Server::start_at(&binary, copy, &[QUOTA]).map_err(|(error, _)| error)?;
+        expect_ok(Client::open(restored.client())?.put(b"/app/leader/a", b"v"))?;
+        let restored =
+            Server::start_at(&binary, restored.terminate()?.1, &[&quota]).map_err(|(error, _)| error)?;
+        expect_ok(Client::open(restored.client())?.put(b"/app/jobs/new", &[b'v'; 50_000]))?;
+    }
 
     shell.kontiki("del /app/logs/ --prefix")?.succeeds();
     let undo = "undo --prefix /app/logs/ --yes";
