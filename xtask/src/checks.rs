@@ -191,6 +191,7 @@ pub(crate) fn release() -> Vec<Check> {
         packaged_check("production-guide", 50, [script("guides/production.sh", &[])]),
         packaged_check("patroni-guide", 60, [script("guides/patroni.sh", &[])]).after(&[ETCD]),
         debug_check("counts", program("counts", &[])).uses(100).after(&[DEBUG]),
+        debug_check("counts-near-quota", program("counts", &["--near-quota"])).uses(100).after(&[DEBUG]),
         check("costs", program("costs", &[])).uses(100).after(&[DEBUG]),
     ]);
     checks.extend(simulator_checks());

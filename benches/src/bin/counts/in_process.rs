@@ -111,7 +111,12 @@ pub(crate) struct Member {
 
 impl Member {
     pub(crate) fn open(has_frontend: bool) -> Member {
+        Member::open_with_quota(has_frontend, 2 << 30)
+    }
+
+    pub(crate) fn open_with_quota(has_frontend: bool, quota_bytes: u64) -> Member {
         let mut config = replica::Config::new(1, MemberId(1), 1);
+        config.quota_bytes = Some(quota_bytes);
         // Small files and tables keep the start short, and the puts that are counted span several checkpoints.
         config.reserve_bytes = 0;
         config.checkpoint_log_bytes = 256 << 10;
@@ -135,7 +140,7 @@ impl Member {
                 txn_ops_max: 128,
                 range_chunk_bytes: 1 << 20,
                 etcd_version: EtcdVersion::NEWEST,
-                quota_bytes: 2 << 30,
+                quota_bytes: quota_bytes as i64,
                 clock: service::WallClock { at: now, unix_seconds: 0 },
                 watch: WatchConfig::default(),
                 input_units: service::Config::INPUT_UNITS,
@@ -162,6 +167,10 @@ impl Member {
             }
         });
         Member { frontend, replica, dispatcher, disk, now, allocations: None }
+    }
+
+    pub(crate) fn db_size(&self) -> u64 {
+        self.replica.store().db_size()
     }
 
     /// Starts or stops counting.
@@ -320,12 +329,23 @@ impl Client {
 
     /// Sends `count` requests at once, and checks that all of them succeed.
     pub(crate) fn exchange(&mut self, member: &mut Member, count: u64) -> Result<(), Box<dyn Error>> {
+        let request = self.request;
+        self.exchange_messages(member, count, |number| request.message(number))
+    }
+
+    /// Works like [`Client::exchange`], with the requests that `message` encodes from their numbers.
+    pub(crate) fn exchange_messages(
+        &mut self,
+        member: &mut Member,
+        count: u64,
+        message: impl Fn(u64) -> Vec<u8>,
+    ) -> Result<(), Box<dyn Error>> {
         for number in self.sent..self.sent + count {
             let stream = match number {
                 0 => self.http2.open(&first_header_block(self.request.path())),
                 _ => self.http2.open(&INDEXED_HEADER_BLOCK),
             };
-            self.http2.send_data(stream, &frame_message(&self.request.message(number), false), true);
+            self.http2.send_data(stream, &frame_message(&message(number), false), true);
         }
         self.sent += count;
         self.round_trip(member)?;

@@ -14,6 +14,7 @@
 mod idle;
 mod in_process;
 mod instructions;
+mod near_quota;
 mod request;
 mod system_calls;
 mod update;
@@ -68,6 +69,14 @@ struct Args {
     /// Only serve requests beside idle clients in this process, with or without a frontend thread
     #[arg(long, value_name = "HAS_FRONTEND")]
     serve_beside_idle: Option<bool>,
+
+    /// Only check by how much the instructions of a put rise above 80% of the quota
+    #[arg(long)]
+    near_quota: bool,
+
+    /// Only serve the puts of --near-quota in this process
+    #[arg(long)]
+    serve_near_quota: bool,
 }
 
 fn main() -> ExitCode {
@@ -76,6 +85,8 @@ fn main() -> ExitCode {
             in_process::measure(request).map(|_| instructions::end_section())
         }
         Args { serve_beside_idle: Some(has_frontend), .. } => idle::serve(has_frontend),
+        Args { serve_near_quota: true, .. } => near_quota::serve(),
+        Args { near_quota: true, .. } => check_near_quota(),
         _ => check(),
     };
     match result {
@@ -85,6 +96,14 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn check_near_quota() -> Result<(), Box<dyn Error>> {
+    let (percent, ceiling) = (near_quota::measure()?, near_quota::RISE_PERCENT_MAX);
+    println!(
+        "Above 80% of the quota, a put takes {percent:.1}% more instructions. The ceiling is {ceiling}%."
+    );
+    if percent <= ceiling { Ok(()) } else { Err("the count exceeds its ceiling".into()) }
 }
 
 /// Prints a table of all counts and their ceilings, and fails if any count is too high.
