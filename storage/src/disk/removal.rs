@@ -6,6 +6,7 @@
 //! RocksDB's `bytes_max_delete_chunk` option does the same.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
@@ -41,8 +42,11 @@ impl FileDeleter {
 
 /// Truncates `file` in steps and calls `pause` after each. After an error it stops, and closing the file
 /// frees the remainder.
+///
+/// A file that still has a name is left alone. It belongs to a copy that was made with hard links, or was only the target
+/// of the deleted name.
 fn truncate_gradually(file: &File, mut pause: impl FnMut()) {
-    let mut len = file.metadata().map_or(0, |metadata| metadata.len());
+    let mut len = file.metadata().ok().filter(|found| found.nlink() == 0).map_or(0, |found| found.len());
     while len > TRUNCATE_STEP_BYTES {
         len = (len - 1) / TRUNCATE_STEP_BYTES * TRUNCATE_STEP_BYTES;
         // The sync commits the file system's transaction. Without it, the file system would batch the
@@ -67,5 +71,19 @@ mod tests {
         let mut lens_at_pauses = Vec::new();
         truncate_gradually(&file, || lens_at_pauses.push(file.metadata().unwrap().len()));
         assert_eq!(lens_at_pauses, [4 << 20, 3 << 20, 2 << 20, 1 << 20]);
+    }
+
+    #[test]
+    fn file_that_has_another_name_keeps_its_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        let [deleted, kept] = ["deleted", "kept"].map(|name| dir.path().join(name));
+        File::create_new(&kept).unwrap().set_len(3 << 20).unwrap();
+        for link in [std::fs::hard_link, std::os::unix::fs::symlink] {
+            link(&kept, &deleted).unwrap();
+            let file = File::options().write(true).open(&deleted).unwrap();
+            std::fs::remove_file(&deleted).unwrap();
+            truncate_gradually(&file, || {});
+            assert_eq!(kept.metadata().unwrap().len(), 3 << 20);
+        }
     }
 }
