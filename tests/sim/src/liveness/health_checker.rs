@@ -88,6 +88,15 @@ impl Truth<'_> {
         self.faults.disk_blocked_since(node).is_some_and(|since| self.world.elapsed() > since + time)
     }
 
+    /// Returns whether the leader on `from` has done right to hand over to `to`, because its disk is blocked and a
+    /// majority can write without it.
+    ///
+    /// A member with a full disk may free enough space by itself at any time, and thereby complete such a majority.
+    fn justifies_handover(&self, from: usize, to: usize) -> bool {
+        let can_write = |node| !self.is_disk_blocked(node, REPORT_TIME);
+        self.is_disk_blocked(from, Duration::ZERO) && can_write(to) && self.has_majority(from, can_write)
+    }
+
     fn is_recovering(&self) -> bool {
         self.world.elapsed() < self.service.recovered_at()
     }
@@ -100,6 +109,8 @@ pub(super) struct HealthChecker {
     members: BTreeMap<usize, Member>,
     /// The highest term that has had a leader.
     term: Term,
+    /// The node that has led in `term`.
+    leader: Option<usize>,
     /// The faults that have been repaired, and when. They still explain reports for [`RETURN_TIME`].
     repaired: (Vec<(usize, Fault)>, Duration),
 }
@@ -107,7 +118,13 @@ pub(super) struct HealthChecker {
 impl HealthChecker {
     /// Creates the checker for a cluster whose leader has `term`.
     pub(super) fn new(expectation: Expectation, term: Term) -> HealthChecker {
-        HealthChecker { expectation, members: BTreeMap::new(), term, repaired: Default::default() }
+        HealthChecker {
+            expectation,
+            members: BTreeMap::new(),
+            term,
+            leader: None,
+            repaired: Default::default(),
+        }
     }
 
     pub(super) fn on_repaired(&mut self, now: Duration, faults: Vec<(usize, Fault)>) {
@@ -288,13 +305,19 @@ impl HealthChecker {
     fn check_leadership(&mut self, truth: Truth<'_>, changes: &mut Vec<String>) -> Result<(), String> {
         let Some(leader) = truth.world.leader() else { return Ok(()) };
         let term = truth.world.leader_replica().raft().term();
+        if term == self.term {
+            self.leader = Some(leader);
+        }
         if term <= self.term {
             return Ok(());
         }
         self.term = term;
+        let is_justified =
+            self.leader.replace(leader).is_some_and(|from| truth.justifies_handover(from, leader));
         changes.push(format!("node {leader} leads in term {term}"));
         match self.expectation {
             Expectation::HealthyMajority | Expectation::FaultyMajority if truth.is_recovering() => Ok(()),
+            Expectation::FaultyMajority if is_justified => Ok(()),
             _ => Err(format!("leadership has moved without a reason, to node {leader} in term {term}")),
         }
     }

@@ -53,6 +53,11 @@ fn write_may_fail_if_its_member_can_take_no_more_entries_just_before_it_sheds() 
 }
 
 #[test]
+fn full_leader_may_hand_over_once_a_full_follower_has_freed_space() {
+    liveness::run(40_002_000_313).unwrap();
+}
+
+#[test]
 fn liveness_run_is_deterministic() {
     let trace = || {
         let mut world = liveness::world(0);
