@@ -35,6 +35,7 @@ mod cluster;
 mod commands;
 mod connection_limits;
 mod copies;
+mod copy_on_write;
 mod damage;
 mod data_dir;
 mod delayed_peers;

@@ -41,6 +41,10 @@ impl Replica {
         let may_scrub = match shared.mode() {
             Mode::Serving => true,
             Mode::Quarantined => false,
+            // The snapshot's mark in the WAL and its commit may need the space of the reserve.
+            Mode::Installing { .. } if self.space.is_disk_full() => {
+                return self.space.poll_disk().map(|(token, op)| Work::Disk(token, op));
+            }
             Mode::Installing { .. } => return None,
         };
         if let Some((token, op)) = self.wal_reader.poll_disk(&mut shared.raft, shared.log.wal()) {

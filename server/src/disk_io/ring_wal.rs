@@ -17,12 +17,21 @@ use std::rc::Rc;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use storage::disk::record::Recorder;
-use storage::disk::{BLOCK_SIZE, DiskError, Durability, FileName, Op, Outcome, Output};
+use storage::disk::{BLOCK_SIZE, DiskError, Durability, FileName, Op, Outcome, Output, PartialWrite};
 
 use crate::runtime::{Ring, current_ring};
 
-/// The maximum number of attempts to open a file.
-const OPEN_ATTEMPTS_MAX: usize = 10;
+/// The maximum number of attempts to open or sync a file.
+const ATTEMPTS_MAX: usize = 10;
+
+/// The errors after which an open is repeated.
+///
+/// Opening a file needs one of the ring's kernel workers. If the kernel cannot start the first worker, it cancels the
+/// request. Unlike a failed write or sync, a failed open leaves no doubt about the file's contents.
+const OPEN_RETRY_ERRORS: &[i32] = &[libc::ECANCELED, libc::EAGAIN, libc::EINTR];
+
+/// The errors after which a sync is repeated, as the standard library does for the other backend.
+const SYNC_RETRY_ERRORS: &[i32] = &[libc::EINTR];
 
 /// Writes and syncs WAL segments on the executor of the current thread.
 #[derive(Debug)]
@@ -47,7 +56,7 @@ impl RingWal {
     ///
     /// # Errors
     ///
-    /// Returns an error if the file cannot be opened, the operation fails, or a write is short.
+    /// Returns an error if the file cannot be opened or the operation fails.
     ///
     /// # Panics
     ///
@@ -75,18 +84,17 @@ impl RingWal {
     }
 
     async fn write(&self, ring: &Ring, file: FileName, offset: u64, data: Bytes) -> io::Result<()> {
-        let len = data.len();
-        match ring.write_at(self.handle(ring, file).await?, aligned(data), offset).await? {
-            written if written == len => Ok(()),
-            written => Err(io::Error::new(
-                io::ErrorKind::WriteZero,
-                format!("short write: {written} of {len} bytes"),
-            )),
+        let (handle, data) = (self.handle(ring, file).await?, aligned(data));
+        let mut write = PartialWrite::new(offset, data.len());
+        while let Some((offset, from)) = write.next_attempt() {
+            write.on_attempt(ring.write_at(Rc::clone(&handle), data.slice(from..), offset).await)?;
         }
+        Ok(())
     }
 
     async fn sync(&self, ring: &Ring, file: FileName) -> io::Result<()> {
-        ring.sync_data(self.handle(ring, file).await?).await
+        let handle = self.handle(ring, file).await?;
+        with_retries(SYNC_RETRY_ERRORS, async || ring.sync_data(Rc::clone(&handle)).await).await
     }
 
     async fn handle(&self, ring: &Ring, file: FileName) -> io::Result<Rc<OwnedFd>> {
@@ -98,7 +106,8 @@ impl RingWal {
         let mut flags = OFlags::WRONLY | OFlags::DIRECT;
         // rustix defines `OFlags::DSYNC` as `O_SYNC` on some platforms, which would also sync the time stamps.
         flags.set(OFlags::from_bits_retain(libc::O_DSYNC as u32), self.synced);
-        let handle = Rc::new(open_with_retries(async || ring.open(path.clone(), flags).await).await?);
+        let handle =
+            Rc::new(with_retries(OPEN_RETRY_ERRORS, async || ring.open(path.clone(), flags).await).await?);
         // A concurrent write may have opened the file in the meantime. Both handles refer to the same file,
         // so the first one is kept.
         Ok(Rc::clone(self.open_files.borrow_mut().entry(file).or_insert(handle)))
@@ -116,19 +125,15 @@ impl RingWal {
     }
 }
 
-/// Calls `open` until it is not cancelled, at most [`OPEN_ATTEMPTS_MAX`] times.
-///
-/// Opening a file needs one of the ring's kernel workers. If the kernel cannot start the first worker, it
-/// cancels the request. Unlike a failed write or sync, a failed open
-/// leaves no doubt about the file's contents, so it can be repeated.
-async fn open_with_retries<T>(open: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
-    for _ in 1..OPEN_ATTEMPTS_MAX {
-        match open().await {
-            Err(error) if error.raw_os_error() == Some(libc::ECANCELED) => {}
+/// Calls `attempt` until it ends otherwise than with one of `errors`, at most [`ATTEMPTS_MAX`] times.
+async fn with_retries<T>(errors: &[i32], attempt: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+    for _ in 1..ATTEMPTS_MAX {
+        match attempt().await {
+            Err(error) if error.raw_os_error().is_some_and(|errno| errors.contains(&errno)) => {}
             outcome => return outcome,
         }
     }
-    open().await
+    attempt().await
 }
 
 /// Returns `data` at an address that is aligned for direct I/O, and copies it only if necessary.
@@ -149,7 +154,7 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
-    use libc::{ECANCELED, ENOENT};
+    use libc::{EAGAIN, ECANCELED, EINTR, ENOENT};
 
     use super::*;
     use crate::runtime::Runtime;
@@ -179,12 +184,16 @@ mod tests {
 
     /// Regression test: on an overloaded host, a member exited because its first open was cancelled.
     #[test]
-    fn only_an_open_that_was_cancelled_is_repeated() {
-        for (errno, failures, expected) in
-            [(ECANCELED, 2, Ok(3)), (ECANCELED, OPEN_ATTEMPTS_MAX, Err(ECANCELED)), (ENOENT, 1, Err(ENOENT))]
-        {
+    fn only_an_open_that_was_cancelled_or_interrupted_is_repeated() {
+        for (errno, failures, expected) in [
+            (ECANCELED, 2, Ok(3)),
+            (EAGAIN, 1, Ok(2)),
+            (EINTR, 1, Ok(2)),
+            (ECANCELED, ATTEMPTS_MAX, Err(ECANCELED)),
+            (ENOENT, 1, Err(ENOENT)),
+        ] {
             let attempts = Cell::new(0);
-            let open = pin!(open_with_retries(async || {
+            let open = pin!(with_retries(OPEN_RETRY_ERRORS, async || {
                 attempts.set(attempts.get() + 1);
                 if attempts.get() <= failures {
                     Err(io::Error::from_raw_os_error(errno))

@@ -21,7 +21,7 @@ use super::aio;
 use super::mapped::{self, TruncationGuard};
 use super::removal::FileDeleter;
 use super::writeback::WritebackFile;
-use super::zeroes;
+use super::{partial_write, zeroes};
 use super::{BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, IoLimiter, Op, Outcome, Output};
 
 /// The maximum number of cached file handles.
@@ -225,7 +225,7 @@ impl FileDisk {
         match op {
             Op::Write { file, offset, data, durability } => {
                 let handle = self.handle(*file)?;
-                handle.file.write_all_at(data, *offset)?;
+                partial_write::write_all(&handle.file, data, *offset)?;
                 match durability {
                     Durability::Synced => handle.file.sync_data()?,
                     Durability::Cached => handle.on_written(data.len())?,

@@ -18,7 +18,9 @@ use std::io::{Error, ErrorKind};
 use bytes::Bytes;
 
 use super::pcg::Pcg;
-use super::{BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Token};
+use super::{
+    BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, Op, Outcome, Output, PartialWrite, Token,
+};
 
 /// The number of bytes that are written atomically during a power failure.
 const SECTOR: usize = 512;
@@ -50,6 +52,7 @@ pub struct MemDisk {
     clock: u64,
     /// The limit on the total length of all files, in bytes.
     capacity: Option<u64>,
+    is_copy_on_write: bool,
     power_is_off: bool,
 }
 
@@ -115,6 +118,8 @@ pub struct InFlight {
     pub op: Op,
     number: u64,
     submitted_at: u64,
+    /// The progress of a write that has been [interrupted](MemDisk::interrupt).
+    progress: Option<PartialWrite>,
 }
 
 impl MemDisk {
@@ -127,6 +132,12 @@ impl MemDisk {
     /// the limit fails with [`ErrorKind::StorageFull`].
     pub fn set_capacity(&mut self, bytes: Option<u64>) {
         self.capacity = bytes;
+    }
+
+    /// Sets whether the disk needs free space for every byte that is written, and for a rename. The space of the
+    /// overwritten bytes is free again afterwards.
+    pub fn set_copy_on_write(&mut self, is_copy_on_write: bool) {
+        self.is_copy_on_write = is_copy_on_write;
     }
 
     /// Returns the number of operations submitted so far, which is also the number of the next operation.
@@ -191,12 +202,34 @@ impl MemDisk {
         } else if self.power_is_off {
             return;
         }
-        self.in_flight.push(InFlight { token, op, number, submitted_at: self.clock });
+        self.in_flight.push(InFlight { token, op, number, submitted_at: self.clock, progress: None });
     }
 
     /// Returns the operations in flight, in the order in which they were submitted.
     pub fn in_flight(&self) -> &[InFlight] {
         &self.in_flight
+    }
+
+    /// Ends one attempt of the write at position `nth` of [`MemDisk::in_flight`] with `result`, which is the length
+    /// of a short write or an error. The write stays in flight, and continues as a [`PartialWrite`].
+    ///
+    /// Returns false and does nothing if the operation is no write or has an injected fault, or if the attempt would
+    /// complete it or make it fail.
+    pub fn interrupt(&mut self, nth: usize, result: Result<usize, ErrorKind>) -> bool {
+        let InFlight { op, number, progress, .. } = self.in_flight[nth].clone();
+        let Op::Write { file, offset, data, durability } = op else { return false };
+        let mut progress = progress.unwrap_or(PartialWrite::new(offset, data.len()));
+        let Some((offset, from)) = progress.next_attempt() else { return false };
+        let Ok(len) = progress.on_attempt(result.map_err(Error::from)) else { return false };
+        if self.faults.contains_key(&number) || progress.next_attempt().is_none() {
+            return false;
+        }
+        self.clock += 1;
+        if len > 0 && self.write(file, offset, data.slice(from..from + len), durability).is_err() {
+            return false;
+        }
+        self.in_flight[nth].progress = Some(progress);
+        true
     }
 
     /// Executes the operation at position `nth` of [`MemDisk::in_flight`] and returns its completion.
@@ -206,7 +239,13 @@ impl MemDisk {
     /// Panics if the power is off or `nth` is out of range.
     pub fn complete(&mut self, nth: usize) -> (Token, Outcome) {
         assert!(!self.power_is_off, "cannot complete an operation while the power is off");
-        let InFlight { token, op, number, submitted_at } = self.in_flight.remove(nth);
+        let InFlight { token, mut op, number, submitted_at, progress } = self.in_flight.remove(nth);
+        if let Op::Write { offset, data, .. } = &mut op
+            && let Some((next_offset, from)) = progress.and_then(|progress| progress.next_attempt())
+        {
+            *offset = next_offset;
+            *data = data.slice(from..);
+        }
         self.clock += 1;
         let fault = self.faults.remove(&number);
         (token, self.execute(op, fault, submitted_at))
@@ -320,6 +359,7 @@ impl MemDisk {
                     return Err(error(ErrorKind::AlreadyExists, format!("rename {from} to {to}")));
                 }
                 self.file(from)?;
+                self.check_capacity(u64::from(self.is_copy_on_write), || format!("rename {from} to {to}"))?;
                 let file = self.files.remove(&from).expect("the file was just found");
                 self.files.insert(to, file);
                 Ok(Output::Done)
@@ -335,7 +375,8 @@ impl MemDisk {
     fn write(&mut self, name: FileName, offset: u64, data: Bytes, durability: Durability) -> Outcome {
         let end = offset + data.len() as u64;
         let growth = end.saturating_sub(self.file(name)?.visible.len() as u64);
-        self.check_capacity(growth, || format!("write {} bytes at {offset} of {name}", data.len()))?;
+        let needed = if self.is_copy_on_write { growth.max(data.len() as u64) } else { growth };
+        self.check_capacity(needed, || format!("write {} bytes at {offset} of {name}", data.len()))?;
         let clock = self.clock;
         let file = self.file(name)?;
         let offset = offset as usize;
@@ -531,5 +572,21 @@ mod tests {
         disk.run(write(4, 0, Durability::Synced)).unwrap_err();
         disk.run(Op::Sync { file: FILE }).unwrap_err();
         assert_eq!(outcomes(&disk, 0), [3, 4]);
+    }
+
+    #[test]
+    fn interrupted_write_continues_after_its_written_part_unless_a_copy_on_write_disk_is_full() {
+        for is_copy_on_write in [false, true] {
+            let mut disk = disk();
+            disk.set_copy_on_write(is_copy_on_write);
+            disk.submit(token(1), write(1, 4096, Durability::Synced));
+            let results = [Err(ErrorKind::WouldBlock), Ok(512), Ok(3584), Err(ErrorKind::Other), Ok(512)];
+            assert_eq!(results.map(|result| disk.interrupt(0, result)), [true, true, false, false, true]);
+            disk.set_capacity(Some(8192));
+            assert_eq!(disk.complete(0).1.is_err_and(|error| error.is_full()), is_copy_on_write);
+            let mut expected = [vec![0; 4096], vec![1; if is_copy_on_write { 1024 } else { 4096 }]].concat();
+            expected.resize(8192, 0);
+            assert!(disk.content(FILE).unwrap() == expected);
+        }
     }
 }

@@ -18,8 +18,11 @@
 //!    failed halfway.
 //! 4. A backend reports a failure once and never retries the operation. After a failed sync the kernel marks
 //!    the unwritten pages clean, so the page cache can no longer be trusted. The state machines then stop
-//!    acknowledging writes and the process exits.
+//!    acknowledging writes and the process exits. A short or interrupted write is no failure, and the backend
+//!    continues it as a [`PartialWrite`].
 //! 5. A read observes every completed write to the same file.
+//! 6. Any change may [find the disk full](DiskError::is_full), because a copy-on-write file system needs space even
+//!    to overwrite or rename a file. The backend then goes on executing operations.
 //!
 //! In return, the engine never overwrites bytes that a durable structure depends on, and never assumes that
 //! more than 512 bytes are written atomically.
@@ -45,6 +48,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 pub use limiter::IoLimiter;
+pub use partial_write::PartialWrite;
 
 mod aio;
 pub mod file;
@@ -54,6 +58,7 @@ pub mod mapped;
 pub mod mem;
 pub mod nowait;
 pub mod overlay;
+mod partial_write;
 pub mod pcg;
 pub mod record;
 mod removal;
@@ -345,7 +350,7 @@ pub enum Owner {
 pub struct Token {
     /// The component that is waiting for the completion.
     pub owner: Owner,
-    /// A number chosen by the owner, which does not reuse it during one process run.
+    /// A number chosen by the owner, which reuses it during one process run only to repeat the operation.
     pub id: u64,
 }
 
@@ -385,7 +390,7 @@ impl DiskError {
     /// Returns whether the operation failed because the disk is full or a quota is exceeded.
     ///
     /// After this error, a write that has not been acknowledged may be retried with the same data at the same
-    /// offset, because the WAL still holds the changes that it stores. A sync must never be retried.
+    /// offset, and so may a change of names. A sync must never be retried.
     pub fn is_full(&self) -> bool {
         matches!(self.kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
     }

@@ -9,17 +9,19 @@
 //! Writes bypass the page cache if the file system supports direct I/O. Otherwise a failed sync can leave
 //! unwritten pages in the cache that are marked clean. This process does not rely on them: it reads back only
 //! blocks that are durable, and after the first failure the thread performs no further writes or syncs.
+//! A write that finds the disk full is the exception. It fails alone, and the WAL writer repeats it.
 #![allow(clippy::disallowed_methods, reason = "this I/O backend opens WAL files and runs its own thread")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
-use std::io::{self, IoSlice};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use bytes::Bytes;
 
+use super::partial_write::{write_all, write_all_vectored};
 use super::record::Recorder;
 use super::{BLOCK_SIZE, DiskError, Durability, FileName, Op, Outcome, Output};
 
@@ -77,7 +79,8 @@ impl WalThread {
     /// Queues a write or a sync of a WAL segment. `done` is called with the outcome.
     ///
     /// This never blocks. The queue is unbounded, so the caller must limit the number of operations in
-    /// flight. After one operation has failed, all later ones fail with the same error.
+    /// flight. After one operation has failed, all later ones fail with the same error, unless it was a write
+    /// that found the disk full.
     ///
     /// # Panics
     ///
@@ -158,26 +161,29 @@ impl Worker {
             return;
         }
         let (ops, callbacks): (Vec<Op>, Vec<CompletionCallback>) = group.into_iter().unzip();
+        let mut refusals = BTreeMap::new();
         if self.failure.is_none() {
             let recorder = self.recorder.clone();
             let recorded: Vec<_> =
                 recorder.iter().flat_map(|recorder| ops.iter().map(|op| recorder.begin(op))).collect();
-            self.failure = self.execute(&ops).err();
+            self.failure = self.execute(&ops, &mut refusals).err();
             if let Some(recorder) = recorder {
-                recorded.into_iter().for_each(|recorded| recorder.end(recorded, self.failure.is_none()));
+                for (at, recorded) in recorded.into_iter().enumerate() {
+                    recorder.end(recorded, self.failure.is_none() && !refusals.contains_key(&at));
+                }
             }
         }
         // Release the data before reporting completion. The WAL writer can reuse a block's buffer only if it
         // holds the last reference.
         drop(ops);
-        for done in callbacks {
-            done(self.failure.clone().map_or(Ok(Output::Done), Err));
+        for (at, done) in callbacks.into_iter().enumerate() {
+            done(self.failure.clone().or_else(|| refusals.remove(&at)).map_or(Ok(Output::Done), Err));
         }
     }
 
     /// Performs all writes in `ops`, then all syncs. After an error, it is unknown which of the writes are
-    /// durable.
-    fn execute(&mut self, ops: &[Op]) -> Result<(), DiskError> {
+    /// durable. The writes that find the disk full are added to `refusals` instead, by their position in `ops`.
+    fn execute(&mut self, ops: &[Op], refusals: &mut BTreeMap<usize, DiskError>) -> Result<(), DiskError> {
         let needs_sync = |durability| durability == Durability::Synced && !self.mode.dsync;
         let unsynced: BTreeSet<FileName> = ops
             .iter()
@@ -187,13 +193,21 @@ impl Worker {
                 _ => unreachable!("the WAL backend supports only writes and syncs, not: {op}"),
             })
             .collect();
+        let mut writes = (0..ops.len()).filter(|at| matches!(ops[*at], Op::Write { .. }));
         for run in merge_writes(ops) {
             let context = || format!("write {} bytes at {} of {}", run.len(), run.offset, run.file);
-            self.write(&run).map_err(|error| DiskError::new(context(), &error))?;
+            let outcome = self.write(&run).map_err(|error| DiskError::new(context(), &error));
+            for at in writes.by_ref().take(run.buffers.len()) {
+                match outcome.clone() {
+                    Err(error) if error.is_full() => _ = refusals.insert(at, error),
+                    outcome => outcome?,
+                }
+            }
         }
         for file in unsynced {
             let synced = self.handle(file).and_then(File::sync_data);
-            synced.map_err(|error| DiskError::new(format!("sync {file}"), &error))?;
+            // The kind is replaced, because a write whose sync has found the disk full must not be repeated.
+            synced.map_err(|error| DiskError::new(format!("sync {file}"), &io::Error::other(error)))?;
         }
         Ok(())
     }
@@ -214,7 +228,7 @@ impl Worker {
             at += buffer.len();
         }
         self.handle(run.file)?;
-        self.open_files[&run.file].write_all_at(&self.buffer[start..at], run.offset)
+        write_all(&self.open_files[&run.file], &self.buffer[start..at], run.offset)
     }
 
     fn handle(&mut self, file: FileName) -> io::Result<&File> {
@@ -238,21 +252,6 @@ impl MergedWrite {
     fn end(&self) -> u64 {
         self.offset + self.len() as u64
     }
-}
-
-/// Writes `buffers` back to back at `offset`, normally with one system call.
-fn write_all_vectored(file: &File, buffers: &[Bytes], mut offset: u64) -> io::Result<()> {
-    let mut slices: Vec<IoSlice<'_>> = buffers.iter().map(|buffer| IoSlice::new(buffer)).collect();
-    let mut unwritten = &mut slices[..];
-    while unwritten.iter().any(|slice| !slice.is_empty()) {
-        let written = rustix::io::retry_on_intr(|| rustix::io::pwritev(file, unwritten, offset))?;
-        if written == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-        IoSlice::advance_slices(&mut unwritten, written);
-        offset += written as u64;
-    }
-    Ok(())
 }
 
 /// Returns the writes in `ops`, in order. A write that starts where the previous one ends is merged with it.
@@ -393,6 +392,29 @@ mod tests {
         assert_eq!(run(&wal, vec![write(SEGMENT, 1, 2), Op::Sync { file: SEGMENT }]).remove(1).1, Err(error));
         let found = read(&mut FileDisk::open(&scratch.0).unwrap(), SEGMENT, BLOCK_SIZE as u64, 1).unwrap();
         assert_eq!(found[0], 0);
+    }
+
+    /// Every write to `/dev/full` fails with `ENOSPC`, and every sync with `EINVAL`.
+    #[test]
+    fn write_that_finds_the_disk_full_fails_alone_but_a_failed_sync_is_final() {
+        let (scratch, full) = (Scratch::new("full"), FileName::Wal(2));
+        std::os::unix::fs::symlink("/dev/full", scratch.0.join(full.path())).unwrap();
+        let wal = WalThread::start(scratch.wal_dir(), Mode { dsync: true, direct: false }, None).unwrap();
+        let results = |ops| -> Vec<_> {
+            let is_full = |(_, outcome): (_, Outcome)| outcome.map(drop).map_err(|error| error.is_full());
+            run(&wal, ops).into_iter().map(is_full).collect()
+        };
+        let sync = |file| Op::Sync { file };
+        let ops = vec![
+            write(SEGMENT, 0, 1),
+            sync(SEGMENT),
+            write(full, 0, 2),
+            write(full, 1, 3),
+            write(SEGMENT, 1, 4),
+        ];
+        assert_eq!(results(ops), [Ok(()), Ok(()), Err(true), Err(true), Ok(())]);
+        assert_eq!(results(vec![write(SEGMENT, 2, 5)]), [Ok(())]);
+        assert_eq!(results(vec![sync(full), write(SEGMENT, 3, 6)]), [Err(false), Err(false)]);
     }
 
     #[test]

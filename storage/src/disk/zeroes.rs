@@ -6,13 +6,12 @@
 #![allow(clippy::disallowed_methods, reason = "this code runs on a background thread, and times its writes")]
 
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use super::writeback::WritebackFile;
-use super::{BLOCK_SIZE, IoLimiter};
+use super::{BLOCK_SIZE, IoLimiter, partial_write};
 
 /// The number of bytes per write. A concurrent WAL flush may have to wait for this much data.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -47,7 +46,7 @@ fn write_chunks(handle: &WritebackFile, len: u64, limiter: &IoLimiter) -> io::Re
     let mut pace = limiter.begin_fill(len);
     while at < len {
         let (chunk, started) = (&aligned[..(len - at).min(chunk_len as u64) as usize], Instant::now());
-        handle.file.write_all_at(chunk, at)?;
+        partial_write::write_all(&handle.file, chunk, at)?;
         handle.on_written(chunk.len())?;
         at += chunk.len() as u64;
         let is_slow = started.elapsed() > SLOW_WRITE_THRESHOLD;

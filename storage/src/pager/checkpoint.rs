@@ -15,7 +15,7 @@
 //! [`Checkpoint`] is a state machine that emits disk operations and receives their outcomes. It is `Send` and
 //! does not need the writer until it has finished. Copying and checksumming the pages can therefore run on a
 //! background thread, or the replica thread can poll it at a rate of its choosing. A failed write or sync is
-//! fatal and is not retried, except for a page write on a full disk.
+//! fatal and is not retried, except for a write on a full disk.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -60,7 +60,7 @@ pub struct Checkpoint {
     in_flight: BTreeMap<u64, Range<u32>>,
     next_id: u64,
     failed: bool,
-    /// Whether a page write found the disk full. No operation is emitted until [`Checkpoint::retry`].
+    /// Whether a write found the disk full. No operation is emitted until [`Checkpoint::retry`].
     disk_full: bool,
     /// The pages that [`Checkpoint::map_pages`] has made resident in the mapping.
     mapped: Bitmap,
@@ -178,8 +178,8 @@ impl Checkpoint {
 
     /// Handles the outcome of an operation returned by [`Checkpoint::poll`].
     ///
-    /// A page write that finds the disk full is not an error. No sync has been requested at that stage, so
-    /// the pages are safely written again after [`Checkpoint::retry`].
+    /// A write that finds the disk full is not an error. No sync has been requested for it, so its pages are
+    /// safely written again after [`Checkpoint::retry`]. That includes the meta page, which counts as torn until then.
     ///
     /// # Errors
     ///
@@ -193,7 +193,7 @@ impl Checkpoint {
         let pages = self.in_flight.remove(&token.id);
         let pages = pages.unwrap_or_else(|| panic!("{token:?} is not in flight"));
         if let Err(error) = outcome {
-            if error.is_full() && self.phase == Phase::Pages {
+            if error.is_full() && matches!(self.phase, Phase::Pages | Phase::Meta) {
                 for no in pages {
                     self.unwritten.set(no);
                 }
@@ -216,7 +216,7 @@ impl Checkpoint {
     ///
     /// # Errors
     ///
-    /// Returns [`PagerError::Disk`] if an operation fails. If a page write found the disk full, the next call
+    /// Returns [`PagerError::Disk`] if an operation fails. If a write found the disk full, the next call
     /// continues the checkpoint.
     ///
     /// # Panics

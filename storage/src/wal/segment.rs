@@ -113,9 +113,14 @@ pub(super) struct SegmentAllocator {
     is_manifest_due: bool,
     /// The manifest that is on disk.
     durable_manifest: Manifest,
-    /// Whether the last write of a stamp or of the manifest failed because the disk was full. Overwriting a
-    /// file needs space on a copy-on-write file system.
+    /// Whether the last attempt to overwrite or rename a file failed because the disk was full. Both need space on a
+    /// copy-on-write file system.
     is_write_blocked: bool,
+    /// Whether even the deletion of a file has failed for that reason.
+    is_removal_blocked: bool,
+    /// Whether a block has found the disk full, and space has been low ever since. Preallocation then secures nothing,
+    /// and only takes the space that the blocks need.
+    is_preallocation_futile: bool,
 }
 
 /// The purpose of the file operation that is in flight.
@@ -128,13 +133,13 @@ enum FileOp {
     /// Writes the manifest.
     WriteManifest(Manifest),
     /// Renames a spare to become the next segment.
-    Promote(Segment),
+    Promote(Spare),
     /// Renames a segment that is no longer needed to become a spare.
     Recycle(Spare),
     /// Deletes a segment that is no longer needed.
     Remove,
     /// Deletes a spare that is too small, or that is surplus.
-    Discard,
+    Discard(Spare),
 }
 
 impl SegmentAllocator {
@@ -195,6 +200,8 @@ impl SegmentAllocator {
             manifest,
             is_manifest_due: false,
             is_write_blocked: false,
+            is_removal_blocked: false,
+            is_preallocation_futile: false,
         }
     }
 
@@ -282,7 +289,7 @@ impl SegmentAllocator {
     /// segment is in flight. Until then, an older segment may hold the only copy of the term, vote and
     /// configuration.
     pub(super) fn poll(&mut self, may_recycle: bool) -> Option<Op> {
-        if self.in_flight.is_some() {
+        if self.in_flight.is_some() || self.is_removal_blocked {
             return None;
         }
         let (file_op, op) = self.next_op(may_recycle && !self.keeps_all_segments)?;
@@ -294,17 +301,15 @@ impl SegmentAllocator {
     /// surplus spares, recycling or deleting a free segment, or creating a spare.
     fn next_op(&mut self, may_recycle: bool) -> Option<(FileOp, Op)> {
         if let Some(spare) = self.stamped.take() {
-            let segment = Segment { number: self.next_segment_number, len: spare.len, max_index: 0 };
-            self.next_segment_number += 1;
-            let (from, to) = (FileName::WalSpare(spare.number), FileName::Wal(segment.number));
-            return Some((FileOp::Promote(segment), Op::Rename { from, to }));
+            let (from, to) = (FileName::WalSpare(spare.number), FileName::Wal(self.next_segment_number));
+            return Some((FileOp::Promote(spare), Op::Rename { from, to }));
         }
         if self.next.is_none()
             && !self.is_write_blocked
             && let Some(spare) = self.spares.pop_front()
         {
             if spare.len < self.min_segment_bytes {
-                return Some((FileOp::Discard, remove_spare(spare)));
+                return Some((FileOp::Discard(spare), remove_spare(spare)));
             }
             return Some((FileOp::Stamp(spare), manifest::write_stamp(spare.number)));
         }
@@ -318,14 +323,14 @@ impl SegmentAllocator {
         let (preallocated, target) = (self.preallocated_bytes(), self.preallocation_target());
         let surplus = preallocated.saturating_sub(self.discard_limit());
         if let Some(spare) = self.spares.pop_front_if(|spare| spare.len <= surplus) {
-            return Some((FileOp::Discard, remove_spare(spare)));
+            return Some((FileOp::Discard(spare), remove_spare(spare)));
         }
         if let Some(free) = free {
             let evidence = if self.unused.is_empty() { Evidence::Checkpoint } else { Evidence::RaftLog };
             // If disk space is low, there may be no room to replace a file that is too long.
             let is_too_long = free.len > self.segment_bytes() && self.cycle_bytes.is_some();
             let is_useful = free.is_reusable(self.min_segment_bytes) && !is_too_long;
-            if preallocated >= self.recycle_limit(free) || !is_useful {
+            if preallocated >= self.recycle_limit(free) || !is_useful || self.is_write_blocked {
                 return Some((FileOp::Remove, deletion::remove(FileName::Wal(free.number), evidence)));
             }
             let spare = self.new_spare(free.len);
@@ -363,26 +368,35 @@ impl SegmentAllocator {
 
     /// Handles the outcome of the operation returned by [`SegmentAllocator::poll`], and passes on any error.
     ///
-    /// A full disk while preparing a segment is not an error. The space that is already preallocated remains
-    /// usable, and [`SegmentAllocator::needs_space`] reports the shortage.
+    /// A full disk is not an error, and [`SegmentAllocator::needs_space`] reports it. If only the sync of a rename or a
+    /// deletion has found the disk full, the next operation on that file fails for good.
     pub(super) fn on_completed(&mut self, outcome: Result<(), DiskError>) -> Result<(), DiskError> {
         let file_op = self.in_flight.take().expect("a segment operation completed, but none was in flight");
         match (file_op, outcome) {
-            (FileOp::Create(_), Err(error)) if is_full(&error) => self.disk_full = true,
-            (FileOp::Stamp(spare), Err(error)) if is_full(&error) => {
+            (FileOp::Create(_), Err(error)) if error.is_full() => self.disk_full = true,
+            (FileOp::Stamp(spare) | FileOp::Promote(spare), Err(error)) if error.is_full() => {
                 self.spares.push_front(spare);
                 self.is_write_blocked = true;
             }
-            (FileOp::WriteManifest(_), Err(error)) if is_full(&error) => {
+            (FileOp::WriteManifest(_), Err(error)) if error.is_full() => {
                 self.is_manifest_due = true;
                 self.is_write_blocked = true;
+            }
+            (FileOp::Recycle(_), Err(error)) if error.is_full() => self.is_write_blocked = true,
+            (removal @ (FileOp::Remove | FileOp::Discard(_)), Err(error)) if error.is_full() => {
+                if let FileOp::Discard(spare) = removal {
+                    self.spares.push_front(spare);
+                }
+                self.is_write_blocked = true;
+                self.is_removal_blocked = true;
             }
             (_, Err(error)) => return Err(error),
             (FileOp::Stamp(spare), Ok(())) => self.stamped = Some(spare),
             (FileOp::WriteManifest(manifest), Ok(())) => self.durable_manifest = manifest,
             (FileOp::Create(spare), Ok(())) => self.spares.push_back(spare),
-            (FileOp::Promote(segment), Ok(())) => {
-                self.next = Some(segment);
+            (FileOp::Promote(spare), Ok(())) => {
+                self.next = Some(Segment { number: self.next_segment_number, len: spare.len, max_index: 0 });
+                self.next_segment_number += 1;
                 self.is_manifest_due = true;
             }
             (FileOp::Recycle(spare), Ok(())) => {
@@ -390,7 +404,7 @@ impl SegmentAllocator {
                 self.spares.push_back(spare);
             }
             (FileOp::Remove, Ok(())) => self.forget_free_segment(),
-            (FileOp::Discard, Ok(())) => {}
+            (FileOp::Discard(_), Ok(())) => {}
         }
         Ok(())
     }
@@ -404,6 +418,7 @@ impl SegmentAllocator {
         assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
         let earlier_bytes = self.cycle_bytes.map_or(0, |bytes| bytes - bytes.div_ceil(CYCLE_DECAY_DIVISOR));
         self.cycle_bytes = (!low_on_space).then(|| self.needed_bytes().max(earlier_bytes));
+        self.is_preallocation_futile &= low_on_space;
         self.releasable = self.checkpoint;
         seeded!(ReleaseWalEarly, self.releasable = upto);
         self.checkpoint = upto;
@@ -451,13 +466,27 @@ impl SegmentAllocator {
         self.freed
     }
 
-    /// Allows another attempt to create a spare after the disk was full.
+    /// Notes that the write of a block has found the disk full. The spares are deleted to make room for it.
+    pub(super) fn on_block_refused(&mut self) {
+        self.is_write_blocked = true;
+        self.is_preallocation_futile = true;
+        self.cycle_bytes = None;
+    }
+
+    /// Returns whether a write that has found the disk full must wait for [`SegmentAllocator::retry_space`].
+    #[inline]
+    pub(super) fn is_write_blocked(&self) -> bool {
+        self.is_write_blocked
+    }
+
+    /// Allows another attempt at each operation that has found the disk full.
     pub(super) fn retry_space(&mut self) {
         self.disk_full = false;
         self.is_write_blocked = false;
+        self.is_removal_blocked = false;
     }
 
-    /// Returns whether preallocation has stopped because the disk is full.
+    /// Returns whether an operation waits because the disk is full.
     #[inline]
     pub(super) fn needs_space(&self) -> bool {
         self.disk_full || self.is_write_blocked
@@ -499,6 +528,9 @@ impl SegmentAllocator {
     /// Returns how many bytes should be preallocated. The target equals the amount of WAL that is retained,
     /// within limits, so a small WAL stays small and a busy one has two full segments in reserve.
     fn preallocation_target(&self) -> u64 {
+        if self.is_preallocation_futile {
+            return self.min_segment_bytes;
+        }
         (self.retained_bytes() + self.offset)
             .clamp(self.preallocated_bytes_min, self.preallocation_target_max())
     }
@@ -543,6 +575,9 @@ impl SegmentAllocator {
 
     /// Returns the size for a new spare: twice that of the largest segment, up to that of a full segment.
     fn len_to_create(&self) -> u64 {
+        if self.is_preallocation_futile {
+            return self.min_segment_bytes;
+        }
         let largest = self.retained.iter().map(|segment| segment.len).max().unwrap_or(0).max(self.active.len);
         (2 * largest).min(self.segment_bytes()).max(self.min_segment_bytes)
     }
@@ -556,10 +591,6 @@ impl SegmentAllocator {
 
 fn remove_spare(spare: Spare) -> Op {
     deletion::remove(FileName::WalSpare(spare.number), Evidence::NoUserData)
-}
-
-fn is_full(error: &DiskError) -> bool {
-    matches!(error.kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! A dedicated disk for one member: an ext4 file system on a loop device that can be filled, frozen, failed
-//! or throttled.
+//! A dedicated disk for one member: a file system on a loop device that can be filled, frozen, failed or
+//! throttled.
 //!
 //! Throttling uses a cgroup (v1 or v2) that limits write operations per second on the device. It needs a
 //! dedicated device, because on a shared file system it would stall the journal and with it every process.
@@ -35,7 +35,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Creates the file system and mounts it at `dir`.
+    /// Creates an ext4 file system and mounts it at `dir`.
     ///
     /// If this process is killed, the mount remains unless the process has a private mount namespace.
     ///
@@ -43,11 +43,20 @@ impl Disk {
     ///
     /// Fails if the image cannot be created or mounted, for example without root privileges.
     pub fn mount(dir: &Path) -> io::Result<Disk> {
+        // Reserve no blocks for root, so that the disk is equally full for every user.
+        Disk::mount_with(dir, "mkfs.ext4", &["-F", "-m", "0"])
+    }
+
+    /// Works like [`Disk::mount`], with the file system that the program `mkfs` creates with `options`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the image cannot be created or mounted.
+    pub fn mount_with(dir: &Path, mkfs: &str, options: &[&str]) -> io::Result<Disk> {
         let image = dir.with_extension("img");
         File::create(&image)?.set_len(SIZE_BYTES)?;
         let (image, at) = (image.display().to_string(), dir.display().to_string());
-        // Reserve no blocks for root, so that the disk is equally full for every user.
-        run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
+        run(mkfs, &[options, &["-q", &image]].concat())?;
         fs::create_dir_all(dir)?;
         run("mount", &["-o", "loop", &image, &at])?;
         let mut disk = Disk { dir: dir.to_path_buf(), slow: None };

@@ -182,7 +182,7 @@ impl WriteQueue {
 
     /// Handles the result of an operation from [`WriteQueue::poll`].
     ///
-    /// A write or file creation that fails because the disk is full is queued again. That is safe because
+    /// Any operation but a sync that fails because the disk is full is queued again. That is safe because
     /// nothing relies on it yet and the WAL holds the same data.
     ///
     /// # Errors
@@ -195,10 +195,7 @@ impl WriteQueue {
     pub(super) fn on_completed(&mut self, id: u64, outcome: Outcome) -> Result<FlushProgress, DiskError> {
         let segment_op = self.in_flight.remove(&id).expect("a completed history operation was in flight");
         match outcome {
-            Err(error)
-                if error.is_full()
-                    && matches!(segment_op, SegmentOp::Create { .. } | SegmentOp::Write { .. }) =>
-            {
+            Err(error) if error.is_full() && !matches!(segment_op, SegmentOp::Sync { .. }) => {
                 self.queue.push_front((id, segment_op));
                 self.full = true;
                 return Ok(FlushProgress::None);

@@ -74,6 +74,8 @@ pub(crate) struct SnapshotReceiver {
     refused_at: Option<Instant>,
     /// The WAL position of the snapshot mark, once Raft has accepted the snapshot.
     mark: Option<LogPosition>,
+    /// Whether the commit of the accepted snapshot has found the disk full, and waits for a retry.
+    needs_space: bool,
     /// The progress of the transfer, until Raft has accepted the snapshot.
     receiving: Option<TransferMeter>,
     ended: EndedTransfers,
@@ -330,9 +332,19 @@ impl SnapshotReceiver {
         true
     }
 
+    /// Returns whether the commit of the accepted snapshot waits for disk space.
+    pub(crate) fn needs_space(&self) -> bool {
+        self.needs_space
+    }
+
+    /// Allows another attempt at the commit that waits for disk space.
+    pub(crate) fn retry_space(&mut self) {
+        self.needs_space = false;
+    }
+
     /// Returns the next disk operation, unless one is in flight.
     pub(crate) fn poll_disk(&mut self) -> Option<(Token, Op)> {
-        if self.in_flight.is_some() {
+        if self.in_flight.is_some() || self.needs_space {
             return None;
         }
         let (operation, op) = match self.files_to_delete.pop() {
@@ -344,14 +356,15 @@ impl SnapshotReceiver {
         Some((Token { owner: Owner::Incoming, id: self.last_token_id }, op))
     }
 
-    /// Handles the completion of the disk operation in flight. A full disk is fatal only while the snapshot
-    /// is being installed.
+    /// Handles the completion of the disk operation in flight. A full disk ends the transfer. Once Raft has accepted the
+    /// snapshot, a write waits for space instead, and a failed sync is fatal.
     pub(crate) fn on_disk(
         &mut self,
         now: Instant,
         outcome: Outcome,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
+        let is_write = matches!(self.spool.as_ref().and_then(Spool::pending_op), Some(Op::Write { .. }));
         match (self.in_flight.take().expect("a disk operation was in flight"), outcome) {
             (Operation::Spool, Ok(_)) => {
                 let spool =
@@ -369,6 +382,7 @@ impl SnapshotReceiver {
                 self.pause = Some(Pause { duration, until: now + duration, free_bytes });
                 self.refuse(now, transfer, outbox);
             }
+            (Operation::Spool, Err(error)) if error.is_full() && is_write => self.needs_space = true,
             (Operation::Cleanup, Ok(_)) => {}
             // The abandoned spool never created this file, or its last write found the disk full.
             (Operation::Cleanup, Err(error)) if error.is_missing() || error.is_full() => {}

@@ -135,8 +135,10 @@ impl Space {
         peers: &Peers,
         writes: &mut Writes,
     ) -> bool {
-        let is_blocked =
-            shared.log.wal().needs_space() || shared.store.history().is_full() || is_checkpoint_blocked;
+        let is_blocked = shared.log.wal().needs_space()
+            || shared.store.history().is_full()
+            || shared.snapshot_receiver.needs_space()
+            || is_checkpoint_blocked;
         if self.monitor.poll(now, is_blocked, &shared.raft, peers.liveness()) {
             self.quota.on_disks_full();
             self.raise_alarm(now, shared, writes);
@@ -145,6 +147,7 @@ impl Space {
         if should_retry {
             shared.log.wal_mut().retry_space();
             shared.store.history_mut().retry_writes();
+            shared.snapshot_receiver.retry_space();
         }
         if shared.markers.needs_space() {
             // The member can work without the marker, so its disk does not count as full.

@@ -146,6 +146,7 @@ impl DiskReserve {
             (FileState::Creating, Err(error)) if error.is_full() => {
                 FileState::Absent(Some(now + RETRY_INTERVAL))
             }
+            (FileState::Deleting, Err(error)) if error.is_full() => FileState::Present,
             // An operator may already have deleted the file to free space.
             (FileState::Deleting, outcome) if outcome.as_ref().err().is_none_or(DiskError::is_missing) => {
                 self.is_space_scarce = true;
@@ -180,5 +181,18 @@ mod tests {
         assert!(matches!(reserve.poll_disk(), Some((_, Op::Create { len: 4096, .. }))));
         reserve.on_disk(clock.at(10_000), Ok(Output::Done)).unwrap();
         assert!(!reserve.is_space_scarce());
+    }
+
+    #[test]
+    fn deletion_that_finds_the_disk_full_is_repeated() {
+        let (now, mut reserve) = (Clock::new().at(0), DiskReserve::new(4096, true, true));
+        for outcome in
+            [Err(DiskError::new("remove", &std::io::ErrorKind::StorageFull.into())), Ok(Output::Done)]
+        {
+            assert!(!reserve.release(now));
+            assert!(matches!(reserve.poll_disk(), Some((_, Op::Remove { .. }))));
+            reserve.on_disk(now, outcome).unwrap();
+        }
+        assert!(reserve.release(now));
     }
 }

@@ -79,15 +79,25 @@ fn checkpoints_are_crash_safe_after_a_failed_operation_and_a_restart() {
 }
 
 #[test]
-fn blocking_checkpoint_reports_a_full_disk_and_continues_later() {
-    let mut disk = MemDisk::default();
-    let mut writer = open_toy(&mut disk).writer;
-    let root = build(&mut writer, &[7; VALUE_COUNT as usize]);
-    writer.publish(root, [0; TAG_WORDS]);
-    let mut checkpoint = writer.begin_checkpoint(b"");
-    disk.inject(disk.operations(), Fault::Fail(ErrorKind::StorageFull));
-    assert!(matches!(checkpoint.run(&mut disk), Err(PagerError::Disk(error)) if error.is_full()));
-    checkpoint.run(&mut disk).unwrap();
-    let mut reopened = open_toy(&mut disk).writer;
-    assert_eq!(number(&mut disk, &mut reopened), 7);
+fn checkpoint_continues_after_any_write_but_no_sync_has_found_the_disk_full() {
+    let mut continued = Vec::new();
+    for failing in 0.. {
+        let mut disk = MemDisk::default();
+        let mut writer = open_toy(&mut disk).writer;
+        let root = build(&mut writer, &[7; VALUE_COUNT as usize]);
+        writer.publish(root, [0; TAG_WORDS]);
+        let mut checkpoint = writer.begin_checkpoint(b"");
+        disk.inject(disk.operations() + failing, Fault::Fail(ErrorKind::StorageFull));
+        let Err(error) = checkpoint.run(&mut disk) else { break };
+        assert!(matches!(error, PagerError::Disk(error) if error.is_full()));
+        continued.push(checkpoint.is_disk_full());
+        if checkpoint.is_disk_full() {
+            checkpoint.run(&mut disk).unwrap();
+            disk.crash(&mut Pcg::new(failing));
+            let mut reopened = open_toy(&mut disk).writer;
+            assert_eq!(number(&mut disk, &mut reopened), 7);
+        }
+    }
+    // The operations are the write of the pages, a sync, the write of the meta page, and a sync.
+    assert_eq!(continued, [true, false, true, false]);
 }

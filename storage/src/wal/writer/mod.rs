@@ -17,8 +17,12 @@
 //!
 //! After a failed operation, the writer acknowledges nothing more. It is unknown what the kernel did with the
 //! data, and a retry could report success for data that was dropped (PostgreSQL's "fsyncgate").
+//!
+//! The exception is a write that finds the disk full, as an overwrite can on a copy-on-write file system. The writer still
+//! has the whole block, so it repeats the same bytes at the same offset after [`Writer::retry_space`]. Until then the block
+//! counts as in flight, and nothing from it on becomes durable. A crash finds it torn, like any other block in flight.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
@@ -104,8 +108,10 @@ pub struct Writer {
     active_head: u64,
     /// The write of a head block's copy, until `poll` returns it.
     head_copy: Option<Op>,
-    /// The IDs of the writes of head block copies that are in flight.
-    head_copy_tokens: Vec<u64>,
+    /// The writes of head block copies that have been submitted and have not succeeded, by their IDs.
+    head_copies: BTreeMap<u64, Op>,
+    /// The writes of blocks and head block copies that have found the disk full and must be repeated, by their IDs.
+    refused_writes: BTreeMap<u64, Op>,
     /// The ID of the segment allocator's operation that is in flight.
     allocator_token: Option<u64>,
     next_token: u64,
@@ -143,7 +149,8 @@ impl Writer {
             queued_bytes: 0,
             inflight_blocks: VecDeque::new(),
             head_copy: None,
-            head_copy_tokens: Vec::new(),
+            head_copies: BTreeMap::new(),
+            refused_writes: BTreeMap::new(),
             allocator_token: None,
             next_token: 0,
             idle_since: None,
@@ -294,8 +301,13 @@ impl Writer {
         }
         if let Some(op) = self.head_copy.take() {
             let token = self.new_token();
-            self.head_copy_tokens.push(token.id);
+            self.head_copies.insert(token.id, op.clone());
             return Some((token, op));
+        }
+        if !self.allocator.is_write_blocked()
+            && let Some((id, op)) = self.refused_writes.pop_first()
+        {
+            return Some((Token { owner: Owner::Wal, id }, op));
         }
         if let Some(sync) = self.poll_sync() {
             return Some(sync);
@@ -307,7 +319,7 @@ impl Writer {
         }
         // Old segments must not be recycled while a write to them is in flight, or that write could land in a
         // file that is being reused.
-        let may_recycle = self.durable_number >= self.active_head && self.head_copy_tokens.is_empty();
+        let may_recycle = self.durable_number >= self.active_head && self.head_copies.is_empty();
         let op = self.allocator.poll(may_recycle)?;
         let token = self.new_token();
         self.allocator_token = Some(token.id);
@@ -343,7 +355,7 @@ impl Writer {
     /// # Errors
     ///
     /// Returns [`WalFailure`] if the operation failed, and the same failure on every later call. A full disk
-    /// during preallocation is not a failure; see [`Writer::needs_space`].
+    /// is a failure only for a sync; see [`Writer::needs_space`].
     ///
     /// # Panics
     ///
@@ -357,6 +369,7 @@ impl Writer {
                 self.allocator_token = None;
                 self.allocator.on_completed(outcome.map(drop))
             }
+            Err(error) if error.is_full() => self.on_refused(token.id, error),
             Err(error) => Err(error),
             Ok(_) => {
                 self.on_written(token.id);
@@ -398,7 +411,7 @@ impl Writer {
     pub fn is_idle(&self) -> bool {
         self.queued.is_empty()
             && self.inflight_blocks.is_empty()
-            && self.head_copy_tokens.is_empty()
+            && self.head_copies.is_empty()
             && self.allocator_token.is_none()
             && !self.allocator.is_manifest_due()
     }
@@ -463,14 +476,14 @@ impl Writer {
         self.allocator.release_cut_segments();
     }
 
-    /// Returns whether preallocation has stopped because the disk is full. The space that is already
-    /// preallocated still accepts writes, so the caller has time to raise an alarm.
+    /// Returns whether an operation waits because the disk is full. On most file systems, the space that is
+    /// already preallocated still accepts writes, so the caller has time to raise an alarm.
     #[inline]
     pub fn needs_space(&self) -> bool {
         self.allocator.needs_space()
     }
 
-    /// Allows another attempt at preallocation after [`Writer::needs_space`] reported a full disk.
+    /// Allows another attempt after [`Writer::needs_space`] reported a full disk.
     pub fn retry_space(&mut self) {
         self.allocator.retry_space();
     }
@@ -563,7 +576,8 @@ impl Writer {
 
     /// Returns whether the batching rules allow the oldest queued block to be submitted now.
     fn may_submit(&self, no_new_proposals: bool) -> bool {
-        let Some(first) = self.queued.front() else {
+        // A later block must not take the space for which an earlier one waits.
+        let Some(first) = self.queued.front().filter(|_| self.refused_writes.is_empty()) else {
             return false;
         };
         // Completed blocks that are waiting for an earlier block count too, because recovery could not yet
@@ -623,11 +637,29 @@ impl Writer {
             is_shutdown,
             data: data.clone(),
         });
-        let durability = match self.config.mode {
+        (token, Op::Write { file, offset, data, durability: self.durability() })
+    }
+
+    fn durability(&self) -> Durability {
+        match self.config.mode {
             Mode::Dsync { .. } => Durability::Synced,
             Mode::Fdatasync | Mode::NoFsync { .. } => Durability::Cached,
-        };
-        (token, Op::Write { file, offset, data, durability })
+        }
+    }
+
+    /// Keeps the write that has found the disk full for another attempt. Returns `error` if the operation was a sync.
+    fn on_refused(&mut self, token: u64, error: DiskError) -> Result<(), DiskError> {
+        let is_writing = |block: &&InflightBlock| block.token == token && block.stage == BlockStage::Writing;
+        let block = self.inflight_blocks.iter().find(is_writing).map(|block| Op::Write {
+            file: block.file,
+            offset: block.offset,
+            data: block.data.clone(),
+            durability: self.durability(),
+        });
+        let write = block.or_else(|| self.head_copies.get(&token).cloned()).ok_or(error)?;
+        self.refused_writes.insert(token, write);
+        self.allocator.on_block_refused();
+        Ok(())
     }
 
     /// In fdatasync mode, returns the sync for a block whose write has completed.
@@ -643,8 +675,7 @@ impl Writer {
     /// Handles a successful write or sync, and advances the durable position over all leading blocks that are
     /// complete.
     fn on_written(&mut self, token: u64) {
-        if let Some(at) = self.head_copy_tokens.iter().position(|&copy| copy == token) {
-            self.head_copy_tokens.swap_remove(at);
+        if self.head_copies.remove(&token).is_some() {
             return;
         }
         let needs_separate_sync = self.config.mode == Mode::Fdatasync;

@@ -365,6 +365,108 @@ fn writer_stops_permanently_after_a_failure() {
     assert_eq!(writer.queued_bytes(), 0);
 }
 
+fn full() -> Outcome {
+    Err(DiskError::new("write", &std::io::ErrorKind::StorageFull.into()))
+}
+
+#[test]
+fn block_that_finds_the_disk_full_is_repeated_and_holds_up_all_later_ones() {
+    let mut writer = writer(Mode::Dsync { depth: 4 });
+    let [first, second, third] = [(); 3].map(|()| {
+        push(&mut writer, 300);
+        writer.poll(true).unwrap()
+    });
+    done(&mut writer, first.0);
+    done(&mut writer, third.0);
+    for _ in 0..2 {
+        writer.on_completed(second.0, full()).unwrap();
+        push(&mut writer, 300);
+        assert_eq!((writer.poll(true), writer.durable()), (None, 1));
+        assert!(writer.needs_space() && !writer.is_idle());
+        writer.retry_space();
+        assert_eq!(writer.poll(true).as_ref(), Some(&second));
+    }
+    done(&mut writer, second.0);
+    assert_eq!((writer.durable(), writer.needs_space()), (3, false));
+    assert_eq!(entries(&writer.poll(true).unwrap().1), 2);
+}
+
+#[test]
+fn sync_that_finds_the_disk_full_stops_the_writer() {
+    let mut writer = writer(Mode::Fdatasync);
+    push(&mut writer, 300);
+    let (write, _) = writer.poll(true).unwrap();
+    done(&mut writer, write);
+    let (sync, _) = writer.poll(true).unwrap();
+    writer.on_completed(sync, full()).unwrap_err();
+    writer.retry_space();
+    assert_eq!((writer.poll(true), writer.durable()), (None, 0));
+}
+
+#[test]
+fn spares_make_room_for_a_refused_block_and_return_when_space_is_no_longer_low() {
+    let mut writer = writer(Mode::Dsync { depth: 4 });
+    let complete_all = |writer: &mut Writer| {
+        while let Some((token, _)) = writer.poll(true) {
+            done(writer, token);
+        }
+        writer.preallocated_bytes()
+    };
+    for _ in 0..40 {
+        push(&mut writer, 1 << 20);
+        complete_all(&mut writer);
+    }
+    let (before, segment_bytes) = (writer.preallocated_bytes(), writer.config.segment_bytes);
+    push(&mut writer, 300);
+    let (token, _) = writer.poll(true).unwrap();
+    writer.on_completed(token, full()).unwrap();
+    assert!(complete_all(&mut writer) <= before - segment_bytes);
+    writer.release(0, true);
+    assert!(complete_all(&mut writer) <= before - segment_bytes);
+    writer.release(0, false);
+    assert!(complete_all(&mut writer) >= 2 * segment_bytes);
+}
+
+/// The operations include head blocks, their copies, stamps, the manifest, renames and deletions.
+#[test]
+fn any_operation_but_a_sync_may_find_the_disk_full() {
+    let identity = Identity { cluster: 1, member: MemberId(1) };
+    let config = Config {
+        block_bytes_max: 8 << 10,
+        entry_bytes_max: 8 << 10,
+        segment_bytes_first: 32 << 10,
+        segment_bytes: 32 << 10,
+        preallocated_bytes_min: 64 << 10,
+        ..Config::default()
+    };
+    for refused in 0.. {
+        let mut disk = MemDisk::new();
+        let recovered = recover(&mut disk, identity, EntryId::default(), Voters::Single).unwrap();
+        let (mut writer, mut count) = (open(&mut disk, &recovered, config, 1).unwrap(), 0);
+        for index in 1..=20 {
+            push(&mut writer, 5000);
+            while let Some((token, op)) = writer.poll(true) {
+                // The operation that follows the refused one is refused too.
+                let is_refused = (refused..refused + 2).contains(&count);
+                writer.on_completed(token, if is_refused { full() } else { disk.run(op) }).unwrap();
+                count += 1;
+            }
+            writer.release(index - 1, index > 12);
+        }
+        while let Some((token, op)) = writer.poll(true) {
+            writer.on_completed(token, disk.run(op)).unwrap();
+        }
+        assert!(writer.is_idle() && writer.durable() == 20, "operation {refused}");
+        let sizes = disk.list().unwrap().into_iter().filter(|(file, _)| *file != FileName::WalManifest);
+        assert_eq!(sizes.map(|(_, len)| len).sum::<u64>(), writer.total_bytes(), "operation {refused}");
+        let recovered = recover(&mut disk, identity, EntryId { index: 19, term: 1 }, Voters::Single).unwrap();
+        assert_eq!(recovered.last().index, 20, "operation {refused}");
+        if count <= refused {
+            return;
+        }
+    }
+}
+
 #[test]
 #[should_panic(expected = "entry 3 does not follow 0")]
 fn entry_that_leaves_a_gap_panics() {
