@@ -134,6 +134,7 @@ pub(crate) fn quick() -> Vec<Check> {
         check("simulator/liveness", program("sim", &["--liveness", "16..200"])),
         check("simulator/directed", program("sim", &["--directed", "0..20"])),
         check("simulator/disk-faults", program("sim", &["--disk-faults", "0..60"])),
+        check("simulator/copy-on-write", program("sim", &["--copy-on-write", "0..20"])),
         check("simulator/recovery", program("sim", &["--recovery", "0..300"])),
         check("simulator/operator", program("sim", &["--operator", "0..600"])),
         check("simulator/old-copies", program("sim", &["--old-copies", "0..300"])),
@@ -378,6 +379,7 @@ fn simulator_checks() -> Vec<Check> {
         ("twins", &["--twins", "0..5000"]),
         ("directed", &["--directed", "0..20"]),
         ("disk-faults", &["--disk-faults", "0..60"]),
+        ("copy-on-write", &["--copy-on-write", "0..1000"]),
         ("recovery", &["--recovery", "0..300"]),
     ];
     let runs = runs.map(|(name, args)| {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Instant, SystemTime};
 
 use clap::Parser;
-use sim::cluster::{self, recovery};
+use sim::cluster::{self, copy_on_write, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::directed::{self, Progress, Scenario};
 use sim::fairness::writers;
@@ -63,6 +63,12 @@ struct Args {
     /// Like --cluster, but disks also fail, fill up, suffer bit rot and are wiped or rolled back
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     disk_faults: Option<SeedSelection>,
+
+    /// Run cluster seeds in which full disks refuse overwrites and writes are short, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    copy_on_write: Option<SeedSelection>,
 
     /// Run short cluster seeds in which a member always loses data, or run one and print its trace
     ///
@@ -177,6 +183,12 @@ fn main() -> ExitCode {
         Args { cluster: Some(selection), .. } => run_cluster_selection(selection, false),
         Args { cluster_once: Some(seeds), .. } => run_clusters_once(seeds),
         Args { disk_faults: Some(selection), .. } => run_cluster_selection(selection, true),
+        Args { copy_on_write: Some(SeedSelection::One(seed)), .. } => {
+            print_trace(copy_on_write::world(seed), seed, copy_on_write::run_in)
+        }
+        Args { copy_on_write: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("copy-on-write", seeds, copy_on_write::run)
+        }
         Args { recovery: Some(SeedSelection::One(seed)), .. } => {
             print_trace(recovery::world(seed), seed, |world| recovery::run_in(world, seed))
         }

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use crate::cluster::{self, recovery};
+use crate::cluster::{self, copy_on_write, recovery};
 use crate::fairness::{self, writers};
 use crate::operator::{self, empty_majority, filler, old_copies};
 use crate::trace::Trace;
@@ -26,10 +26,11 @@ pub struct RunKind {
 }
 
 /// All kinds of run. Together, the seeds of one day take about ten minutes of CPU time.
-pub const KINDS: [RunKind; 15] = [
+pub const KINDS: [RunKind; 16] = [
     RunKind { option: "seed", count: 300, run: |seed| seeds::run(seed).map(drop) },
     RunKind { option: "cluster", count: 100, run: |seed| cluster::run_untraced(seed).map(drop) },
     RunKind { option: "disk-faults", count: 100, run: |seed| cluster::run_with_disk_faults(seed).map(drop) },
+    RunKind { option: "copy-on-write", count: 100, run: copy_on_write::run },
     RunKind { option: "recovery", count: 300, run: |seed| recovery::run(seed).map(drop) },
     RunKind { option: "operator", count: 1000, run: |seed| operator::run(seed).map(drop) },
     RunKind {

@@ -20,6 +20,7 @@ use crate::settings::Settings;
 use crate::world::{RunError, World};
 
 mod changes;
+pub mod copy_on_write;
 pub mod recovery;
 
 /// The maximum number of fault phases in one run.

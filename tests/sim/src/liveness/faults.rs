@@ -136,7 +136,7 @@ impl Faults {
         self.last_onset = now;
         world.select_node(node);
         let (direction, only_peer) = match fault {
-            Fault::FullDisk { keeps_filling: true } => return world.disk_mut().set_capacity(Some(0)),
+            Fault::FullDisk { keeps_filling: true } => return world.limit_disk(0),
             Fault::FullDisk { keeps_filling: false } => return world.fill_disk(0),
             Fault::Hung(hang) => return world.hang_disk(node, hang),
             Fault::LargePackets(direction) | Fault::OneWay(direction) => (direction, None),

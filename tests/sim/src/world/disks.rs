@@ -77,7 +77,7 @@ impl World {
             .iter()
             .map(|(_, len)| len)
             .sum();
-        self.disk_mut().set_capacity(Some(used + free_bytes));
+        self.limit_disk(used + free_bytes);
         self.nodes[self.selected].disk_state.is_full = true;
         self.checker.full_disk = true;
         self.record_coverage(CoveragePoint::DiskFull);

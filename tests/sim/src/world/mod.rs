@@ -25,6 +25,7 @@
 //! - [`holds`] keeps chosen messages in flight until a directed scenario releases them.
 //! - [`members`] handles membership changes.
 //! - `disks` injects disk faults into cluster members.
+//! - `copy_on_write` lets disks refuse overwrites, and interrupts writes.
 //! - [`hangs`] makes some operations of a disk hang, or all its writes slow.
 //! - `transport` lets a [liveness run](crate::liveness) carry the messages itself.
 //! - `store_damage` corrupts the index and the history, and follows their repair.
@@ -36,6 +37,7 @@ mod administrator;
 mod attacks;
 mod clients;
 mod cluster;
+mod copy_on_write;
 mod coverage_probes;
 mod data_loss;
 mod disks;
@@ -250,6 +252,8 @@ pub struct World {
     administrator: Administrator,
     /// The generator that decides when to request a purge, if the run has purges.
     purge_rng: Option<Pcg>,
+    /// The generator that interrupts writes, if the run has copy-on-write disks.
+    copy_on_write_rng: Option<Pcg>,
     /// The numbers of the disk operations that wrote WAL blocks.
     pub wal_writes: Vec<u64>,
     settings: Settings,
@@ -281,7 +285,9 @@ impl World {
     /// Creates a single node with an existing `disk`. `checker` must hold the calls that produced its
     /// contents.
     pub fn with_disk(settings: Settings, seed: u64, disk: MemDisk, checker: Checker) -> World {
-        World::with_nodes(settings, seed, vec![(disk, Clock::default())], checker)
+        let mut world = World::with_nodes(settings, seed, vec![(disk, Clock::default())], checker);
+        world.consensus.initial_member_count = 1;
+        world
     }
 
     /// Creates one node for each disk and clock in `nodes`. No process is running yet.
@@ -320,6 +326,7 @@ impl World {
             hostile: HostileClients::new(seed),
             administrator,
             purge_rng: purge::generator(seed),
+            copy_on_write_rng: None,
             wal_writes: Vec::new(),
             workload,
             settings,
@@ -521,6 +528,7 @@ impl World {
                 }
                 match process_event {
                     ProcessEvent::Disk(token) if self.hold_if_hung(token) => return Ok(true),
+                    ProcessEvent::Disk(token) if self.maybe_interrupt(token) => return Ok(true),
                     ProcessEvent::Disk(token) => self.complete(token)?,
                     ProcessEvent::Iteration => self.process().next_iteration = None,
                     ProcessEvent::Timer => self.on_timer(),

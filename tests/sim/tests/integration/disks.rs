@@ -10,6 +10,7 @@ use sim::call::FIRST_MEMBER_ID;
 use sim::cluster;
 use sim::coverage::CoveragePoint;
 use sim::world::World;
+use storage::disk::Owner;
 
 /// Returns a converged three-member cluster that has served 80 calls.
 fn populated_cluster(seed: u64) -> World {
@@ -140,25 +141,58 @@ fn leadership_is_stable_when_all_disks_are_full() {
     }
 }
 
+/// Returns a cluster, and the node that has just been started and needs a snapshot.
+fn cluster_with_snapshot_receiver() -> (World, usize) {
+    let mut world = cluster::without_faults(3);
+    world.settings_mut().retain_no_entries();
+    world.settings_mut().checkpoint_every_entry();
+    world.heal_all().unwrap();
+    world.allow_calls(20);
+    world.converge().unwrap();
+    let node = (world.leader().unwrap() + 1) % 3;
+    world.select_node(node);
+    world.kill();
+    world.allow_calls(200);
+    world.run_until_idle().unwrap();
+    // The leader keeps the entries until the follower has been silent for an election timeout.
+    world.wait(Duration::from_millis(1_200)).unwrap();
+    world.select_node(node);
+    world.open().unwrap();
+    (world, node)
+}
+
+/// Once Raft has accepted a snapshot, the member cannot refuse it any more. Its mark in the WAL and its commit must get
+/// the space of the reserve.
+#[test]
+fn accepted_snapshot_is_committed_although_the_disk_fills_up() {
+    for owner in [Owner::Wal, Owner::Incoming] {
+        let (mut world, node) = cluster_with_snapshot_receiver();
+        world.use_copy_on_write_disks(0);
+        let is_installing =
+            |world: &World| world.replica_of(node).is_some_and(|one| one.mode().is_installing());
+        world.run_until(is_installing).unwrap();
+        world.select_node(node);
+        while !world.disk().in_flight().iter().any(|one| one.token.owner == owner) {
+            world.step().unwrap();
+            world.select_node(node);
+        }
+        world.fill_disk(0);
+        world.trace.lines = Some(Vec::new());
+        world.wait(Duration::from_secs(1)).unwrap();
+        let lines = world.trace.lines.take().unwrap();
+        let position = |text| lines.iter().position(|line| line.contains(text));
+        let steps = ["no storage space", "remove reserve", "closes its replica"].map(position);
+        assert!(steps[0].is_some() && steps.is_sorted(), "{owner:?}: {steps:?}");
+        world.heal_all().unwrap();
+        world.inspect_all().unwrap();
+    }
+}
+
 #[test]
 fn snapshot_transfer_restarts_when_the_receiver_restarts() {
     let mut restarted_transfers = 0;
     for events in 0..50 {
-        let mut world = cluster::without_faults(3);
-        world.settings_mut().retain_no_entries();
-        world.settings_mut().checkpoint_every_entry();
-        world.heal_all().unwrap();
-        world.allow_calls(20);
-        world.converge().unwrap();
-        let node = (world.leader().unwrap() + 1) % 3;
-        world.select_node(node);
-        world.kill();
-        world.allow_calls(200);
-        world.run_until_idle().unwrap();
-        // The leader keeps the entries until the follower has been silent for an election timeout.
-        world.wait(Duration::from_millis(1_200)).unwrap();
-        world.select_node(node);
-        world.open().unwrap();
+        let (mut world, node) = cluster_with_snapshot_receiver();
         // Kill the receiver at some point of the transfer, and restart it.
         let chunks_sent = |world: &World| world.coverage().count(CoveragePoint::SnapshotChunkSent);
         let chunks_before = chunks_sent(&world);
