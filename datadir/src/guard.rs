@@ -5,12 +5,11 @@
 //! `member/snap`. Kontiki puts a regular file there, so etcd logs `failed to create snapshot directory` and
 //! exits. The file is inside `member`, so it moves, is copied and is deleted together with the data.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use super::{DataDirError, GUARD, sync_dir};
+use super::{DataDirError, GUARD, create_or_open, sync_dir};
 
 /// An explanation for an operator who opens the file. Kontiki never reads it.
 const TEXT: &str = "\
@@ -29,7 +28,7 @@ pub fn install(member: &Path) -> Result<(), DataDirError> {
         fs::remove_dir(&path).map_err(|error| DataDirError::Io(path.clone(), "remove", error))?;
     }
     if !path.exists() {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+        let file = create_or_open(member, GUARD);
         file.and_then(|mut file| file.write_all(TEXT.as_bytes()).and_then(|()| file.sync_all()))
             .map_err(|error| DataDirError::Io(path, "create", error))?;
     }

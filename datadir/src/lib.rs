@@ -32,16 +32,15 @@ mod random;
 mod restoring;
 pub mod stamp;
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use storage::deletion::{self, Evidence};
-use storage::disk::FileName;
 use storage::disk::file::{FileDisk, free_bytes};
 use storage::disk::record::Recorder;
+use storage::disk::{FileName, ownership};
 
 pub use error::DataDirError;
 pub use identity::{Identity, IdentityError};
@@ -164,8 +163,7 @@ impl DataDir {
         make_dir(path)?;
         guard::install(path)?;
         let new = path.join(IDENTITY_NEW);
-        let file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&new);
+        let file = create_or_open(path, IDENTITY_NEW);
         let mut file = file.map_err(|error| DataDirError::Io(new.clone(), "create", error))?;
         lock::acquire(&file, Duration::ZERO).map_err(|error| lock_error(path, error))?;
         // Another process may have initialized the directory since the caller inspected it. Its data must not
@@ -177,7 +175,7 @@ impl DataDir {
             return Err(DataDirError::InitializedConcurrently(path.to_owned()));
         }
         sync_dir(path)?;
-        make_dir(&wal)?;
+        make_dir_for(path, &wal)?;
         let wal_lock = lock_dir(&wal, Duration::ZERO)?;
         inspect::check_wal_is_unused(path, &wal)?;
         clear_unfinished(path, &wal, Evidence::UnfinishedCopy)?;
@@ -188,7 +186,7 @@ impl DataDir {
         };
         write(&mut file, &identity.encode()).map_err(|error| DataDirError::Io(new, "write", error))?;
         stamp::renew(path, &wal)?;
-        make_dir(&path.join(HISTORY))?;
+        make_dir_for(path, &path.join(HISTORY))?;
         sync_dir(path)?;
         Ok(DataDir { path: path.to_owned(), wal, identity, _locks: vec![file, wal_lock] })
     }
@@ -420,28 +418,31 @@ pub fn lock_error(path: &Path, error: lock::LockError) -> DataDirError {
 
 /// Creates `path` and its missing parents with mode 0700, and syncs the parent of each new directory.
 pub fn make_dir(path: &Path) -> Result<(), DataDirError> {
-    if path.is_dir() {
-        return Ok(());
-    }
-    let parent = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    make_dir(parent)?;
-    match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(DataDirError::Io(path.to_owned(), "create directory", error))
+    // A directory that is new has no other owner to pass on.
+    make_dir_for(path, path)
+}
+
+/// Works like [`make_dir`], and gives the new directories to the owner of the member directory `member`.
+pub fn make_dir_for(member: &Path, path: &Path) -> Result<(), DataDirError> {
+    ownership::create_directories(member, path)
+        .map_err(|error| DataDirError::Io(path.to_owned(), "create directory", error))
+}
+
+/// Opens the file `name` in the member directory `member`. If it is missing, it is created for the owner of `member`.
+fn create_or_open(member: &Path, name: &str) -> io::Result<File> {
+    let path = member.join(name);
+    match ownership::create_file(member, &path, 0o600) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            OpenOptions::new().read(true).write(true).open(path)
         }
-        // Another process may have created the directory at the same time. The lock decides which one
-        // continues.
-        _ => sync_dir(parent),
+        created => created,
     }
 }
 
-/// Durably creates the file `name` in `dir`.
+/// Durably creates the file `name` in `dir`, for the owner of `dir`.
 pub fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirError> {
     let path = dir.join(name);
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    let file = ownership::create_file(dir, &path, 0o600);
     file.and_then(|mut file| file.write_all(contents).and_then(|()| file.sync_all()))
         .map_err(|error| DataDirError::Io(path, "create", error))?;
     sync_dir(dir)

@@ -5,12 +5,13 @@
 //! created before any data and removed last, and the server does not start on an uncommitted directory
 //! that contains it.
 
-use std::fs;
 use std::path::Path;
 
 use storage::deletion::{self, Evidence};
 
-use super::{DataDir, DataDirError, Identity, RESTORING, guard, make_dir, member_dir, sync_dir};
+use super::{
+    DataDir, DataDirError, Identity, RESTORING, create_or_open, guard, make_dir, member_dir, sync_dir,
+};
 
 impl DataDir {
     /// Creates a data directory for a restore. No server starts on it until [`DataDir::end_restoring`] is
@@ -28,7 +29,7 @@ impl DataDir {
         make_dir(path)?;
         guard::install(path)?;
         let marker = path.join(RESTORING);
-        fs::write(&marker, []).map_err(|error| DataDirError::Io(marker, "create", error))?;
+        create_or_open(path, RESTORING).map_err(|error| DataDirError::Io(marker, "create", error))?;
         sync_dir(path)?;
         DataDir::create(data_dir, wal_dir, identity)
     }

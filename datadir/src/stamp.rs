@@ -7,10 +7,10 @@
 //! over another. The number is in the name so that such a copy cannot overwrite the evidence.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
 
 use storage::deletion::{self, Evidence};
+use storage::disk::ownership;
 
 use super::{DataDirError, list, random, sync_dir};
 
@@ -35,7 +35,8 @@ pub fn renew(member: &Path, wal: &Path) -> Result<(), DataDirError> {
                 .map_err(|error| DataDirError::Io(old, "remove", error))?;
         }
         let path = dir.join(&name);
-        fs::write(&path, []).map_err(|error| DataDirError::Io(path, "create", error))?;
+        ownership::create_file(member, &path, 0o644)
+            .map_err(|error| DataDirError::Io(path, "create", error))?;
         sync_dir(dir)?;
     }
     Ok(())

@@ -5,7 +5,7 @@
 //! error and change no file.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{chown, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -135,5 +135,24 @@ fn etcd_exits(etcd: &Binary, flags: &[&str], data_dir: &Path) -> Result<()> {
         exit.output
     );
     assert!(read_tree(root)? == before, "{} modified the files", etcd.name);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn starts_as_root_leave_every_file_to_the_owner_of_the_member() -> Result<()> {
+    let (binary, mut site) = (subject::kontiki()?, Site::new("data-dir")?);
+    let (data, wal) = (site.data_dir(), format!("--wal-dir={}", site.data_dir().join("wal").display()));
+    fs::create_dir_all(site.member_dir())?;
+    [&data, &site.member_dir()].into_iter().try_for_each(|dir| chown(dir, Some(4242), Some(4243)))?;
+    for flag in ["--peer-auto-tls", "--force-new-cluster"] {
+        let server = Server::start_at(&binary, site, &[&wal, flag]).map_err(|(error, _)| error)?;
+        expect_ok(Client::open(server.client())?.put(b"k", b"v"))?;
+        site = server.terminate()?.1;
+    }
+    let found =
+        Command::new("find").arg(&data).args(["!", "-uid", "4242", "-o", "!", "-gid", "4243"]).output()?;
+    assert!(found.status.success());
+    assert_eq!(String::from_utf8_lossy(&found.stdout), "");
     Ok(())
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use datadir::{
     DataDirError, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK, Identity, WAL, clear_unfinished,
-    create_file, free_bytes_in, inspect, is_changing_servers, lock_dir, make_dir, random, remove_file,
+    create_file, free_bytes_in, inspect, is_changing_servers, lock_dir, make_dir_for, random, remove_file,
     rename, stamp,
 };
 use engine::replica::mark_imported;
@@ -252,8 +252,8 @@ fn write_own_files(
             initial_members: Vec::new(),
         };
         create_file(member, IDENTITY_IMPORT, &identity.encode())?;
-        make_dir(wal)?;
-        make_dir(&member.join(HISTORY))?;
+        make_dir_for(member, wal)?;
+        make_dir_for(member, &member.join(HISTORY))?;
         stamp::renew(member, wal)?;
         let mut disk = WriteBehindDisk::start(FileDisk::with_wal_dir(member, wal)?)?;
         put_store(&mut disk)?;

@@ -51,6 +51,8 @@ pub struct TlsInfo {
 pub struct SelfSignedCert {
     /// The directory that holds the certificate and its key.
     pub dir: PathBuf,
+    /// The member directory, whose owner gets the files.
+    pub member: PathBuf,
     /// The host names and IP addresses that the certificate is valid for.
     pub hosts: Vec<String>,
     /// The validity period in years, at least 1.
@@ -252,7 +254,12 @@ fn enable_auto_tls(
     let hosts = urls.iter().map(|url| url.host().to_owned()).collect();
     // As in etcd, automatic TLS discards the other TLS settings.
     *tls_info = TlsInfo {
-        self_signed: Some(SelfSignedCert { dir, hosts, years }),
+        self_signed: Some(SelfSignedCert {
+            dir,
+            member: datadir::member_dir(data_dir.as_ref()),
+            hosts,
+            years,
+        }),
         skip_client_san_verification: tls_info.skip_client_san_verification,
         ..TlsInfo::default()
     };

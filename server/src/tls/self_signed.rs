@@ -4,9 +4,7 @@
 //! key uses the curve P-256 instead of P-521, because it is much faster. As in etcd, the certificate is
 //! generated once and is not renewed when it expires.
 
-use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use jiff::{Span, Timestamp, Zoned, tz::TimeZone};
@@ -14,6 +12,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
+use storage::deletion::{self, Evidence};
+use storage::disk::ownership;
 
 use super::error::TlsError;
 use crate::config::SelfSignedCert;
@@ -40,14 +40,11 @@ pub(super) fn ensure_exists(settings: &SelfSignedCert, log: &Logger) -> Result<(
             "automatically generate certificates",
             &[("certificate-validity-bound-not-after", &not_after)],
         );
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&settings.dir)
+        ownership::create_directories(&settings.member, &settings.dir)
             .map_err(|error| TlsError::CreateDir(settings.dir.clone(), error))?;
-        write(&certificate, &generated.certificate, 0o644)?;
+        write(&settings.member, &certificate, &generated.certificate, 0o644)?;
         log.info("created cert file", &[("path", &certificate.display().to_string())]);
-        write(&key, &generated.key, 0o600)?;
+        write(&settings.member, &key, &generated.key, 0o600)?;
         log.info("created key file", &[("path", &key.display().to_string())]);
     }
     Ok((certificate.display().to_string(), key.display().to_string()))
@@ -85,11 +82,13 @@ fn issue(settings: &SelfSignedCert, now: &Zoned) -> Result<Generated, rcgen::Err
 /// The upper limit of the validity period, because dates in certificates end with the year 9999.
 const VALIDITY_DAYS_MAX: i64 = 7000 * 365;
 
-/// Writes a file atomically, so that a crash never leaves a partial file under the final name.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
+/// Writes a file for the owner of `member` atomically, so that a crash never leaves a partial file under the final name.
+fn write(member: &Path, path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     let new = path.with_extension("new");
     let write = || -> io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&new)?;
+        // A crash may have left this file. If it cannot be removed, the creation reports that.
+        let _ = deletion::remove_file(&new, Evidence::NoUserData);
+        let mut file = ownership::create_file(member, &new, mode)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         std::fs::rename(&new, path)

@@ -108,8 +108,12 @@ async fn echo_over_tls(runtime: Runtime, files: (TlsFiles, TlsConfigs), log: &Lo
 fn on_both_io_backends(test: impl AsyncFn(Runtime, (TlsFiles, TlsConfigs), &Logger)) {
     let dir = tempfile::tempdir().unwrap();
     let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
-    let self_signed =
-        SelfSignedCert { dir: dir.path().join("own"), hosts: vec!["localhost".to_owned()], years: 1 };
+    let self_signed = SelfSignedCert {
+        dir: dir.path().join("own"),
+        member: dir.path().to_owned(),
+        hosts: vec!["localhost".to_owned()],
+        years: 1,
+    };
     let security = TlsInfo { self_signed: Some(self_signed), ..TlsInfo::default() };
     let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
     for backend in [IoBackendKind::Epoll, IoBackendKind::IoUring] {

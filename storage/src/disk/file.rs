@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
@@ -21,8 +21,8 @@ use super::aio;
 use super::mapped::{self, TruncationGuard};
 use super::removal::FileDeleter;
 use super::writeback::WritebackFile;
-use super::{partial_write, zeroes};
 use super::{BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, IoLimiter, Op, Outcome, Output};
+use super::{ownership, partial_write, zeroes};
 
 /// The maximum number of cached file handles.
 const HANDLES_MAX: usize = 64;
@@ -79,7 +79,7 @@ impl FileDisk {
         let disk = FileDisk::existing(root, wal);
         let create_directories = || -> io::Result<()> {
             for directory in FileName::DIRECTORIES {
-                fs::create_dir_all(disk.directory(directory))?;
+                ownership::create_directories(&disk.root, &disk.directory(directory))?;
             }
             sync_directory(&disk.root)
         };
@@ -314,12 +314,10 @@ impl FileDisk {
     /// 0600 because it will hold keys, values and password hashes.
     fn create(&self, file: FileName, len: u64) -> io::Result<()> {
         let path = self.path(file);
-        if matches!(file, FileName::History(_)) && !self.directory("history").exists() {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(self.directory("history"))?;
-            sync_directory(&self.root)?;
+        if matches!(file, FileName::History(_)) {
+            ownership::create_directories(&self.root, &self.directory("history"))?;
         }
-        let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        let handle = WritebackFile::new(created);
+        let handle = WritebackFile::new(ownership::create_file(&self.root, &path, 0o600)?);
         let filled = check_free_space(&handle.file, len)
             .and_then(|()| zeroes::write(&handle, len, &self.limiter))
             .and_then(|()| handle.file.sync_all());

@@ -40,7 +40,8 @@
 //! - [`record`] records the operations of a real server so that tests can reconstruct the effect of a power
 //!   failure.
 //!
-//! An [`IoLimiter`] keeps background work from occupying the disk that the WAL needs.
+//! An [`IoLimiter`] keeps background work from occupying the disk that the WAL needs, and [`ownership`] gives new
+//! files to the right user.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -58,6 +59,7 @@ pub mod mapped;
 pub mod mem;
 pub mod nowait;
 pub mod overlay;
+pub mod ownership;
 mod partial_write;
 pub mod pcg;
 pub mod record;
