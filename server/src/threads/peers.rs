@@ -73,6 +73,7 @@ impl PeerSink for ThreadContext<Replica> {
 
     fn on_disconnected(&self, member: MemberId) {
         self.state.borrow_mut().store.peers_mut().on_disconnected(member);
+        self.wake();
     }
 
     fn on_stopped(&self, member: MemberId) {

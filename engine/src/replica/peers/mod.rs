@@ -285,11 +285,14 @@ impl PeersHandle<'_> {
     }
 
     /// Reports that the last connection with `member` has ended. If it was the leader and stays silent, an
-    /// election starts after half an election timeout.
+    /// election starts after half an election timeout. If it has been removed, the election starts at once.
     pub fn on_disconnected(&mut self, member: MemberId) {
         self.peers.liveness.on_disconnected(member);
         self.peers.attributes.on_disconnected(member);
-        self.shared.raft.report_leader_loss(member, Evidence::Disconnected);
+        // A leader steps down when it applies its own removal, but may no longer say so.
+        let is_removed = self.shared.store.members().is_removed(member);
+        let evidence = if is_removed { Evidence::Resigned } else { Evidence::Disconnected };
+        self.shared.raft.report_leader_loss(member, evidence);
     }
 
     /// Reports that the process of `member` has ended: its address has refused a connection after the last one had

@@ -19,6 +19,27 @@ fn health_message_does_not_make_a_follower_active() {
 }
 
 #[test]
+fn follower_campaigns_at_once_only_if_the_leader_that_it_has_lost_was_removed() {
+    for is_removed in [false, true] {
+        let now = Clock::new().at(0);
+        let mut shared = shared_state(config(), follower(), now);
+        let (commit, match_index, match_term, round) = Default::default();
+        let payload = raft::Payload::Heartbeat { commit, match_index, match_term, round };
+        shared
+            .raft
+            .step(raft::Message { from: MemberId(3), to: MemberId(1), term: raft::Term(1), payload })
+            .unwrap();
+        assert_eq!(shared.raft.leader(), Some(MemberId(3)));
+        if is_removed {
+            let members = shared.store.members().with_change(&MemberChange::Remove(MemberId(3)));
+            shared.store.set_members(members);
+        }
+        PeersHandle { peers: &mut peers(now, &[]), shared: &mut shared }.on_disconnected(MemberId(3));
+        assert_eq!(shared.raft.role() != raft::Role::Follower, is_removed);
+    }
+}
+
+#[test]
 fn quorum_is_missing_until_another_voter_connects() {
     let now = Clock::new().at(0);
     let mut handle =
