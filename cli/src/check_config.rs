@@ -70,6 +70,9 @@ fn summary(config: &Config, found: &DryRun) -> String {
         }
         DirState::Etcd => "Imports the data of an etcd member".to_owned(),
         _ if found.may_found => "Creates a member of a new cluster".to_owned(),
+        _ if !config.join_urls.is_empty() => {
+            format!("Joins the cluster at {}", redact_urls(&net::gocompat::url::join(&config.join_urls)))
+        }
         _ => "Joins an existing cluster".to_owned(),
     };
     let urls = |urls| redact_urls(&net::gocompat::url::join(urls)).into_owned();

@@ -49,9 +49,29 @@ pub async fn http_get(
     path: &str,
     timeout: Duration,
 ) -> Result<HttpResponse, Error> {
+    http_request(endpoint, tls, path, None, timeout).await
+}
+
+/// Works like [`http_get`], but the request is a `POST` of `json` if that is given.
+///
+/// # Errors
+///
+/// See [`http_get`].
+pub async fn http_request(
+    endpoint: &Endpoint,
+    tls: Option<&TlsConfig>,
+    path: &str,
+    json: Option<Bytes>,
+    timeout: Duration,
+) -> Result<HttpResponse, Error> {
+    let request = match json {
+        Some(_) => Request::post(path).header(CONTENT_TYPE, "application/json"),
+        None => Request::get(path),
+    };
     // With HTTP/1.0 the server closes the connection after the response.
-    let request = Request::get(path).version(Version::HTTP_10).header(HOST, endpoint.authority());
-    let request = request.body(Full::default()).map_err(|error| Error::Http(Box::new(error)))?;
+    let request = request.version(Version::HTTP_10).header(HOST, endpoint.authority());
+    let request =
+        request.body(Full::new(json.unwrap_or_default())).map_err(|error| Error::Http(Box::new(error)))?;
     let stream = transport::connect(endpoint, tls, Vec::new(), timeout).await?;
     with_timeout(timeout, send(stream, request)).await
 }

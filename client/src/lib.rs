@@ -58,7 +58,7 @@ pub use activity::Activity;
 pub use endpoint::Endpoint;
 pub use error::Error;
 pub use grpc::{AuthToken, Client, Connection, Credentials};
-pub use http::{HttpResponse, http_get};
+pub use http::{HttpResponse, http_get, http_request};
 pub use runtime::block_on;
 pub use tonic::{Code, Streaming};
 pub use transport::TlsConfig;

@@ -4,6 +4,7 @@
 //! names and URLs. They are changed by the same configuration change entries (`change`), held in
 //! [`ClusterMembers`], and stored as rows of the index (`record`). [`id`] computes member and cluster IDs.
 //! The cluster's own `attributes`, which include its `version`, are changed and stored in the same way.
+//! [`join`] has the requests with which a new host brings about such changes by itself.
 //!
 //! As in etcd, a change is validated twice. Before proposing it, the leader checks that it is safe given the
 //! members that it can reach (`guards`). When it is applied, every member runs the same deterministic check
@@ -14,6 +15,7 @@ pub(crate) mod change;
 mod cluster_members;
 pub(crate) mod guards;
 pub mod id;
+pub mod join;
 pub(crate) mod record;
 mod rejection;
 pub(crate) mod version;

@@ -152,6 +152,7 @@ impl Replica {
         }
         if is_tick {
             health.tick(now, is_repairing, shared, peers, (space, writes, &self.wal_reader));
+            self.membership.tick(now, shared, peers);
         }
         retention.trim_log(now, shared, snapshot_sender, space, peers);
         let lease_timer = leases.handle_timeout(now, &mut shared.events);

@@ -143,6 +143,12 @@ pub(super) enum PeerRequestError {
     Json(#[from] serde_json::Error),
     #[error("the response has the invalid cluster ID {id:?}: {error}")]
     InvalidClusterId { id: String, error: ParseIntError },
+    #[error("the response has the status {0}: {1:.200}")]
+    Status(u16, String),
+    #[error("the server has no member list; check that this is a peer URL and not a client URL")]
+    NotPeerUrl,
+    #[error("the member runs etcd")]
+    Etcd,
 }
 
 /// The reason why DNS discovery found no members.

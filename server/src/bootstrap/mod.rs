@@ -13,15 +13,17 @@
 //! keeps its ID and joins the running cluster, whose leader repairs it. It is recognized by its peer URLs, because
 //! the IDs of a restored or imported cluster need not be those that its flags give.
 //!
-//! A member for which `prohibition` finds a reason does all of this, except that it founds no cluster.
+//! A member for which `prohibition` finds a reason does all of this, except that it founds no cluster. One that has
+//! `--kontiki-join` does none of it, and asks the running cluster for its identity instead (`join`).
 //!
-//! Everything here blocks, because it runs before the event loop starts.
+//! Everything here blocks, because it runs before the event loop starts. The exception is the second half of a join.
 
 mod addresses;
 mod discovery;
 mod error;
 mod forced;
 mod initial;
+mod join;
 mod prohibition;
 mod remote;
 
@@ -44,6 +46,7 @@ use discovery::srv::{SrvLookup, SrvSearch, look_up_with_system};
 use error::{AddressError, BootstrapError, InvalidUrl, LookupError, MembershipError};
 pub(crate) use forced::ForcedMember;
 use initial::InitialCluster;
+pub(crate) use join::Join;
 use prohibition::Prohibition;
 use remote::{HttpGet, PeerClient, RemoteCluster};
 
@@ -122,6 +125,9 @@ pub fn identity_for_restore(config: &Config) -> Result<Identity, StartupError> {
 /// Fails if `--name`, `--initial-cluster` and `--initial-advertise-peer-urls` contradict each other. A member that
 /// must not found a cluster also fails if it has no other member to ask, or if its data is in another directory.
 pub fn check_first_start(config: &Config, log: &Logger) -> Result<bool, StartupError> {
+    if !config.join_urls.is_empty() {
+        return join::check_flags(config).map(|()| false);
+    }
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let io = BootstrapIo {
         resolve: &|host| resolve_with_system(host, deadline),
@@ -134,7 +140,9 @@ pub fn check_first_start(config: &Config, log: &Logger) -> Result<bool, StartupE
     match Prohibition::find(config) {
         _ if config.initial_cluster_state == ClusterState::Existing => Ok(false),
         None => Ok(true),
-        Some(Prohibition::IgnoredState { .. } | Prohibition::Marker { .. }) if has_peers => Ok(false),
+        Some(
+            Prohibition::IgnoredState { .. } | Prohibition::IgnoredJoin { .. } | Prohibition::Marker { .. },
+        ) if has_peers => Ok(false),
         Some(prohibition) => Err(startup_error(config, &prohibition.into())),
     }
 }

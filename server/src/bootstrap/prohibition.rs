@@ -39,6 +39,13 @@ pub(super) enum Prohibition {
     )]
     IgnoredState { data_dir: PathBuf, origin: String },
     #[error(
+        "data directory {} holds no member, and no cluster is founded, because {origin} asks for a join, which the \
+         configuration file hides. To join, set kontiki-join at the top level of that file. To found a new, empty \
+         cluster instead, remove that setting",
+        shell::path(.data_dir)
+    )]
+    IgnoredJoin { data_dir: PathBuf, origin: String },
+    #[error(
         "data directory {} holds no member, and no cluster is founded, because the file {file} shows that a member \
          has served on this host. {REMEDIES}. To found a new, empty cluster instead, run `rm {file}`",
         shell::path(.data_dir),
@@ -67,6 +74,9 @@ impl Prohibition {
             ignored("data-dir").find(|dir| !dir.is_off() && has_member(Path::new(&dir.text)))
         {
             return Some(Prohibition::IgnoredDataDir { data_dir, setting: setting.clone() });
+        }
+        if let Some(setting) = ignored("kontiki-join").find(|urls| !urls.is_off()) {
+            return Some(Prohibition::IgnoredJoin { data_dir, origin: setting.origin.clone() });
         }
         // Nothing has validated an ignored value, so it may end in a comment or a carriage return.
         if let Some(setting) = ignored("initial-cluster-state").find(|state| state.text.contains("existing"))

@@ -30,12 +30,24 @@ pub(super) fn http_get(
     timeout: Duration,
     tls: Option<&TlsConfigs>,
 ) -> Result<HttpResponse, PeerRequestError> {
+    http_request(url, path, None, timeout, tls)
+}
+
+/// Works like [`http_get`], but posts `json` if that is given.
+pub(super) fn http_request(
+    url: &Url,
+    path: &str,
+    json: Option<Vec<u8>>,
+    timeout: Duration,
+    tls: Option<&TlsConfigs>,
+) -> Result<HttpResponse, PeerRequestError> {
     let (endpoint, tls) = (Endpoint::from(url), tls.map(|configs| &configs.client));
     if !endpoint.is_unix {
         // The name of a lost member must not keep this one from asking the others.
         check_resolves(&endpoint.address, timeout.max(LOOKUP_TIMEOUT_MIN)).map_err(client::Error::Connect)?;
     }
-    client::block_on(client::http_get(&endpoint, tls, path, timeout)).map_err(|error| match error {
+    let request = client::http_request(&endpoint, tls, path, json.map(Into::into), timeout);
+    client::block_on(request).map_err(|error| match error {
         client::Error::TlsNotConfigured => PeerRequestError::Tls(TlsError::PeerCaMissing),
         error => PeerRequestError::Request(error),
     })
@@ -115,7 +127,8 @@ impl PeerClient<'_> {
         self.members(url).ok()
     }
 
-    fn members(&self, url: &Url) -> Result<RemoteCluster, PeerRequestError> {
+    /// Returns the cluster as reported by `url`.
+    pub(super) fn members(&self, url: &Url) -> Result<RemoteCluster, PeerRequestError> {
         let response = (self.http_get)(url, "/members", self.timeout)?;
         let list: Vec<MemberJson> = serde_json::from_slice(&response.body)?;
         let id = response.header("x-etcd-cluster-id").unwrap_or_default();

@@ -62,6 +62,35 @@ fn plan_without_peers(line: &str) -> Result<Identity, StartupError> {
 }
 
 #[test]
+fn member_with_the_join_flag_founds_no_cluster_even_if_a_file_hides_the_flag() {
+    let (flag, variable) = ("--kontiki-join=http://127.0.0.1:1", ("ETCD_KONTIKI_JOIN", "http://127.0.0.1:1"));
+    for (line, env, yaml) in [
+        (format!("--config-file=f {flag}"), &[][..], "name: a"),
+        ("--config-file=f".to_owned(), &[variable], "name: a"),
+        ("--config-file=f".to_owned(), &[], "kontiki_join: http://127.0.0.1:1"),
+    ] {
+        let config = load(&line, env, yaml);
+        let failure = plan_with_config(&[], &config).unwrap_err();
+        assert!(failure.error().contains("set kontiki-join at the top level"), "{}", failure.error());
+        assert!(check_first_start(&config, &no_log()).is_err(), "{line}");
+    }
+    for config in [load(flag, &[], ""), load("--config-file=f", &[], "kontiki-join: http://127.0.0.1:1")] {
+        assert!(!check_first_start(&config, &no_log()).unwrap());
+    }
+}
+
+#[test]
+fn join_needs_another_member_and_a_peer_url_that_it_can_reach() {
+    for (urls, advice) in
+        [("http://localhost:2380", "names only"), ("http://a.example:1", "default peer URL")]
+    {
+        let failure =
+            check_first_start(&load(&format!("--kontiki-join={urls}"), &[], ""), &no_log()).unwrap_err();
+        assert!(failure.error().contains(advice), "{}", failure.error());
+    }
+}
+
+#[test]
 fn member_and_cluster_ids_match_etcd() {
     // Recorded from etcd with one member at `http://127.0.0.1:22001` and the default token.
     let urls = "--initial-advertise-peer-urls=http://127.0.0.1:22001";

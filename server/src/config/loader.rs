@@ -209,6 +209,7 @@ fn build(
             "existing" => ClusterState::Existing,
             _ => ClusterState::New,
         },
+        join_urls: values.urls("kontiki-join"),
         ignored_settings: values.ignored.clone(),
         no_new_cluster_file: None,
         discovery: check::discovery(values),

@@ -70,6 +70,8 @@ pub struct Config {
     pub initial_cluster_is_default: bool,
     /// Whether a member with a new data directory creates a cluster or joins one.
     pub initial_cluster_state: ClusterState,
+    /// The peer URLs in `--kontiki-join`. If there are any, they take the place of the other clustering flags.
+    pub join_urls: Vec<Url>,
     /// The settings that do not apply because of the configuration file. Some of them still forbid founding a cluster.
     pub ignored_settings: Vec<IgnoredSetting>,
     /// The file whose existence forbids founding a cluster. The systemd unit creates it once the member is ready.

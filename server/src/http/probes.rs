@@ -10,20 +10,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::replica::StuckCause;
+use engine::membership::join::{JoinRequest, JoinResponse};
 use engine::replica::view::{ReadStore, StoreHandle};
+use engine::replica::{Replica, StuckCause};
 use engine::request::AlarmKind;
 use futures_lite::future;
+use net::tls::names::CertNames;
 use service::RootCheck;
-use service::http::endpoints::{Cluster, Probe, Versions};
+use service::http::endpoints::{Cluster, Port, Probe, Versions};
+use service::http::join::JoinRefusal;
 use service::http::loopback::LoopbackPolicy;
 use service::http::serve::{self, ProbeError};
 use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
 
 use super::gateway::GatewayHost;
+use super::join::{self, JoinCaller, JoinPolicy};
 use super::status::StatusSource;
 use crate::conn::ConnectionHandler;
-use crate::context::LoopState;
+use crate::context::{LoopState, ThreadContext};
 use crate::runtime::Stream;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::ReplicaStatus;
@@ -49,6 +53,7 @@ pub(crate) struct ProbeTimeouts {
 pub(crate) struct HttpSettings {
     /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
     pub gateway_request_bytes_max: Option<usize>,
+    pub join: JoinPolicy,
     pub loopback: Arc<LoopbackPolicy>,
     pub status: Arc<StatusSource>,
     pub timeouts: ProbeTimeouts,
@@ -64,7 +69,7 @@ impl HttpSettings {
     ) -> HealthProbes<H> {
         let host =
             GatewayHost { handler: Rc::clone(handler), remote, common_name: common_name.map(Rc::from) };
-        HealthProbes { host, settings: self.clone(), is_plain_loopback: false }
+        HealthProbes { host, settings: self.clone(), is_plain_loopback: false, peer_certificate: None }
     }
 }
 
@@ -73,6 +78,11 @@ pub(crate) trait ReplicaQueries {
     /// Returns the current status of the replica, or `None` if the replica thread has stopped. With
     /// `update_metrics`, the replica thread also brings its part of the metrics registry up to date.
     async fn status(&self, update_metrics: bool) -> Option<ReplicaStatus>;
+
+    /// Returns the context of the replica thread, if that is the calling one. Only that thread has the peer port.
+    fn replica_context(&self) -> Option<&Rc<ThreadContext<Replica>>> {
+        None
+    }
 }
 
 /// The server as the HTTP endpoints see it.
@@ -81,6 +91,8 @@ pub(crate) struct HealthProbes<H> {
     pub(super) host: GatewayHost<H>,
     settings: HttpSettings,
     is_plain_loopback: bool,
+    /// The common name of the certificate on an HTTP/1 connection to the peer port.
+    peer_certificate: Option<String>,
 }
 
 impl<H> HealthProbes<H> {
@@ -88,6 +100,12 @@ impl<H> HealthProbes<H> {
     pub(crate) fn on_stream(self, stream: &Stream) -> HealthProbes<H> {
         let is_loopback = self.host.remote.is_some_and(|remote| remote.ip().is_loopback());
         HealthProbes { is_plain_loopback: is_loopback && !matches!(stream, Stream::Tls(_)), ..self }
+    }
+
+    /// Records the certificate of `stream`, the connection of these endpoints, if `port` is the peer port.
+    pub(crate) fn on_port(self, port: &Port, stream: &Stream) -> HealthProbes<H> {
+        let certificate = stream.peer_certificate().filter(|_| *port == Port::Peer);
+        HealthProbes { peer_certificate: certificate.map(|der| CertNames::of(der).common_name), ..self }
     }
 }
 
@@ -244,6 +262,12 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
         // The event loop releases what the pin has taken.
         context.wake();
         claimant.map_or(Ok(()), |_| Err(ApiError::Disputed))
+    }
+
+    fn join(&self, request: &JoinRequest) -> Result<JoinResponse, JoinRefusal> {
+        let context = self.host.handler.replica_context().ok_or(JoinRefusal::Unavailable)?;
+        let caller = JoinCaller { remote: self.host.remote, certificate: self.peer_certificate.clone() };
+        join::respond(context, self.settings.join, caller, request)
     }
 
     fn on_response(&self, path: &str, status: u16) {

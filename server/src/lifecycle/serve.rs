@@ -29,7 +29,7 @@ use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer, ConnectionBudget, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::{self, DamageHandler};
-use crate::http::{HttpSettings, ProbeTimeouts, StatusSource};
+use crate::http::{HttpSettings, JoinPolicy, ProbeTimeouts, StatusSource};
 use crate::process::reexec::reexec;
 use crate::process::signals::Signals;
 use crate::process::systemd;
@@ -53,7 +53,7 @@ pub(super) async fn serve(
     prepared: Prepared,
 ) -> Result<ExitReason, RunError> {
     // `dir` keeps the data directory locked until this function returns.
-    let Prepared { credentials, listeners, existing_members, dir, backend, mut storage } = prepared;
+    let Prepared { credentials, listeners, existing_members, join, dir, backend, mut storage } = prepared;
     let dir = Arc::new(dir);
     let (runtime, identity) = (backend.runtime, dir.identity());
     let is_repairing = storage.opened.replica.status().is_repairing;
@@ -96,6 +96,7 @@ pub(super) async fn serve(
         key_prefix_depth: config.key_prefix_depth,
         http: HttpSettings {
             gateway_request_bytes_max: gateway_request_bytes_max(config),
+            join: JoinPolicy::new(config),
             loopback: Arc::new(loopback_policy(config)),
             status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
             timeouts: ProbeTimeouts { stuck: limits.stuck_timeout(), request: limits.request_timeout },
@@ -192,6 +193,9 @@ pub(super) async fn serve(
     let addresses = [(traffic, client_addresses), (Traffic::Http, http_addresses)];
     let (is_reachable, election_timeout) = (is_reachable(config), config.election_timeout);
     let open_to_clients = async {
+        if let Some(join) = join {
+            join.complete(replica.context(), peer_acceptor.configs()).await;
+        }
         // The corruption check needs a leader, and must pass before clients are served.
         if must_check {
             check_for_corruption(&replica, identity.member_id).await?;

@@ -25,7 +25,7 @@ use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
 use super::settings::{apply_limits, replica_config, warn_of_small_memory};
-use crate::bootstrap::{ForcedMember, bootstrap};
+use crate::bootstrap::{ForcedMember, Join, bootstrap};
 use crate::config::{Config, TlsInfo};
 use crate::disk_io::{BlockingIo, WalIo};
 use crate::process::reexec::{inherited_listing, was_reexeced};
@@ -41,6 +41,8 @@ pub(super) struct Prepared {
     /// The members of the cluster that this start has joined. Empty unless the data directory was empty and
     /// the cluster existed. The list includes this member only if it has run before.
     pub existing_members: Vec<Member>,
+    /// The join that has to complete before the member is ready, if it has `--kontiki-join`.
+    pub join: Option<Join>,
     pub dir: DataDir,
     pub backend: IoBackend,
     pub storage: Storage,
@@ -117,11 +119,15 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
 
     // Bootstrap comes before the peer port is bound. Otherwise members that are starting at the same time
     // would connect to that port and wait for a response.
+    let mut join = Join::new(config, log);
     let (new_identity, existing_members) = if is_initialized {
         (None, Vec::new())
     } else {
-        let (identity, members) =
-            bootstrap(config, peer_tls, inherited_listing(), log).map_err(RunError::Bootstrap)?;
+        let found = match &mut join {
+            Some(join) => join.enter(config, peer_tls),
+            None => bootstrap(config, peer_tls, inherited_listing(), log),
+        };
+        let (identity, members) = found.map_err(RunError::Bootstrap)?;
         (Some(identity), members)
     };
 
@@ -141,7 +147,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let use_mmap = supports_mmap(&dir, log)?;
     let backend = IoBackend::select(config, &dir, log)?;
     let storage = open_storage(config, &mut dir, &backend, first_start, use_mmap, log, signals)?;
-    Ok(Prepared { credentials, listeners, existing_members, dir, backend, storage })
+    Ok(Prepared { credentials, listeners, existing_members, join, dir, backend, storage })
 }
 
 /// Checks the limits of this process, and warns if it has too little memory.

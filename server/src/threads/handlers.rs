@@ -15,6 +15,7 @@ use service::http::endpoints::Port;
 use super::forward::ReplicaHandle;
 use super::peers::ReplicaTransport;
 use crate::conn::{AcceptBalancer, ConnectionHandler, ConnectionPermit, Connections, SniffedConn, http1};
+use crate::context::ThreadContext;
 use crate::http::{HttpSettings, ReplicaQueries, serve_http2_request};
 use crate::runtime::Listener;
 use crate::tasks::ReplicaMonitor;
@@ -37,6 +38,10 @@ impl ReplicaQueries for ReplicaHandler {
         }
         Some(status)
     }
+
+    fn replica_context(&self) -> Option<&Rc<ThreadContext<Replica>>> {
+        Some(&self.connections.context)
+    }
 }
 
 impl ConnectionHandler for ReplicaHandler {
@@ -50,6 +55,7 @@ impl ConnectionHandler for ReplicaHandler {
         let SniffedConn { stream, remote, port, head, deadline } = conn;
         let probes =
             self.http.probes(self, remote, self.connections.certificate_user(&stream)).on_stream(&stream);
+        let probes = probes.on_port(&port, &stream);
         http1::serve(stream, head, deadline, &self.connections.client_sockets, &port, &probes).await
     }
 

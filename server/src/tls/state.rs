@@ -47,7 +47,7 @@ impl SharedConfigs {
     }
 
     /// Returns the configurations that were last loaded. The result must not be held across an `await`.
-    pub(super) fn current(&self) -> RwLockReadGuard<'_, TlsConfigs> {
+    pub(crate) fn current(&self) -> RwLockReadGuard<'_, TlsConfigs> {
         self.current.read().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -9,9 +9,9 @@ use engine::response::Response;
 use engine::types::{LeaseId, MemberId};
 use net::pb::{self, etcdserverpb::MemberAddResponse};
 
-use super::AuditLog;
 use super::record::{AuditRecord, CallOutcome, Category, ClientText, KeyUse, TEXT_BYTES_MAX};
 use super::request::Describer;
+use super::{AuditLog, peer_urls};
 use crate::authn::Caller;
 use crate::error::{DENIALS, RpcError};
 use crate::route::Method;
@@ -69,6 +69,15 @@ impl AuditedCall {
         if let Some(name) = caller.user_name() {
             self.record.user = Some(ClientText::new(name));
         }
+    }
+
+    /// Makes this the record of a change that affects `member` for a host that joins with `urls`.
+    pub(crate) fn set_join(&mut self, member: Option<MemberId>, urls: &[String]) {
+        let mut pieces = peer_urls::describe(urls).into_iter();
+        self.record.category = Category::MemberChange;
+        self.record.member = member;
+        self.record.peer_urls = pieces.next();
+        self.more_peer_urls = pieces.collect();
     }
 
     /// Records the lease that a `LeaseKeepAlive` stream is about to renew.

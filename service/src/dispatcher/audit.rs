@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use engine::error::ApiError;
+use engine::membership::MemberChange;
+use engine::membership::join::JoinRequest;
 use engine::replica::view::ReadStore;
 use net::grpc::{Event, LocalCall, Status};
 
@@ -47,6 +49,27 @@ impl Dispatcher {
             auditor.on_http_call(conn, common_name);
         }
         Ok(call)
+    }
+
+    /// Reports the `result` of a `change` that was proposed for a join, or that the `request` was refused without one.
+    pub fn audit_join(
+        &self,
+        remote: Option<SocketAddr>,
+        common_name: Option<&str>,
+        request: &JoinRequest,
+        change: Option<&MemberChange>,
+        result: Result<(), ApiError>,
+    ) {
+        let Some(auditor) = &self.open.resources.auditor else { return };
+        let method = match change {
+            Some(MemberChange::Add(_)) => "/join/add",
+            Some(MemberChange::Remove(_)) => "/join/remove",
+            Some(MemberChange::Promote(_)) => "/join/promote",
+            _ => "/join",
+        };
+        let mut audited = auditor.begin(None, method, remote, common_name);
+        audited.set_join(change.map(MemberChange::id), &request.peer_urls);
+        audited.finish(result.map_err(|error| error.text()));
     }
 
     /// Reports that a request for a status endpoint has failed [`Dispatcher::check_root`] with `error`.

@@ -6,7 +6,7 @@
 //! client, and `router.rs` then finds its handler. [`body`] hands out the response in parts.
 //!
 //! The handlers are [`endpoints`] for health, version and metrics, [`gateway`] for the JSON API under `/v3/`,
-//! [`status`] for the status page, and [`peer`] for the peer port. [`access`] checks the `Host` and `Origin`
+//! [`status`] for the status page, and [`peer`] and [`join`] for the peer port. [`access`] checks the `Host` and `Origin`
 //! headers on the client port, and [`loopback`] on local connections to any port. `path.rs` normalizes request paths.
 
 pub mod access;
@@ -16,6 +16,7 @@ mod checks;
 pub mod endpoints;
 pub mod gateway;
 pub mod io;
+pub mod join;
 pub mod loopback;
 mod path;
 pub mod peer;

@@ -10,6 +10,7 @@ use super::access::AccessPolicy;
 use super::charge::RequestCall;
 use super::endpoints::{Port, Probe, Reply, Request, Response};
 use super::gateway::{self, GatewayResponse, Host};
+use super::join::{self, JOIN_PATH};
 use super::path;
 use super::serve::HttpBackend;
 use super::status::{self, StatusRequest};
@@ -58,6 +59,13 @@ pub(super) async fn respond<'h, N: HttpBackend>(
     if let Some(request) = StatusRequest::new(request, port) {
         let body = async || body.read_small(status::BODY_BYTES_MAX, call).await;
         let respond = async || request.respond(call, header, body, backend.status(), &host).await;
+        return call.run(async || GatewayResponse::Complete(respond().await)).await;
+    }
+    if *port == Port::Peer && request.path == JOIN_PATH {
+        let mut respond = async || {
+            let body = body.read_small(join::BODY_BYTES_MAX, call).await;
+            join::respond(request, header("content-type"), body, |join| backend.join(join))
+        };
         return call.run(async || GatewayResponse::Complete(respond().await)).await;
     }
     let Some((access, len_max)) = gateway_access(request, port, backend.gateway_len_max()) else {

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use engine::error::ApiError;
+use engine::membership::join::{JoinRequest, JoinResponse};
 use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{ACCEPT_ENCODING, CONNECTION, EXPECT, HOST, HeaderName, HeaderValue};
@@ -28,6 +29,7 @@ use super::charge::{RequestCall, WorkMeter, wait_for_turn};
 use super::endpoints::{Port, Probe, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, websocket};
 use super::io::Rewind;
+use super::join::JoinRefusal;
 use super::loopback::LoopbackPolicy;
 use super::path;
 use super::router::{self, Http2Body, RequestBody};
@@ -65,6 +67,15 @@ pub trait HttpBackend {
     ///
     /// Returns the error of the read, such as a timeout or a leader change.
     fn linearizable_read(&self) -> impl Future<Output = Result<(), ApiError>>;
+
+    /// Passes a request that has arrived on the peer port to the replica.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the sender may not join, or if the replica cannot be asked.
+    fn join(&self, _request: &JoinRequest) -> Result<JoinResponse, JoinRefusal> {
+        Err(JoinRefusal::Unavailable)
+    }
 
     /// Called for every response outside the JSON gateway, to update the health check metrics.
     fn on_response(&self, _path: &str, _status: u16) {}

@@ -227,7 +227,7 @@ impl ConfChanges {
                 continue;
             }
             let is_local = next.from == self.local_id;
-            match self.validate_and_propose(now, &next.proposal, raft, members, liveness) {
+            match self.validate_and_propose(now, &next.proposal, false, raft, members, liveness) {
                 Ok(()) => {
                     outcome.proposed = true;
                     if let Some(local) = self.local.get_mut(&next.request).filter(|_| is_local) {
@@ -275,10 +275,12 @@ impl ConfChanges {
         }
     }
 
-    fn validate_and_propose(
+    /// Proposes a change on a leader that accepts one now. The strict check does not apply if the change `is_exempt`.
+    pub(super) fn validate_and_propose(
         &self,
         now: Instant,
         proposal: &MemberProposal,
+        is_exempt: bool,
         raft: &mut Raft,
         members: &ClusterMembers,
         liveness: &PeerLiveness,
@@ -300,7 +302,7 @@ impl ConfChanges {
                 Some(_) => return Err(ChangeRejection::LearnerNotReady),
             }
         }
-        if self.strict_reconfig {
+        if self.strict_reconfig && !is_exempt {
             guards::check(members, change, |id| liveness.reliability(now, id))?;
         }
         // The entry carries the leader's limit on learners, so that every member applies the change in the
@@ -414,7 +416,14 @@ mod tests {
         let remove = |id, liveness: &PeerLiveness| {
             let proposal =
                 MemberProposal { change: MemberChange::Remove(id), request: None, learners_max: 1 };
-            changes.validate_and_propose(clock.at(10_000), &proposal, &mut leader(), &members, liveness)
+            changes.validate_and_propose(
+                clock.at(10_000),
+                &proposal,
+                false,
+                &mut leader(),
+                &members,
+                liveness,
+            )
         };
         assert_eq!(remove(MemberId(2), &liveness), Ok(()));
         liveness.on_disconnected(MemberId(3));

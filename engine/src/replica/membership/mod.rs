@@ -6,9 +6,11 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `conf_change` | validate, forward, propose and apply membership changes |
+//! | `joins` | choose the next change for a host that joins by itself |
 //! | `leader_transfer` | transfer leadership for `MoveLeader`, and before a shutdown |
 
 mod conf_change;
+mod joins;
 mod leader_transfer;
 
 use std::time::Instant;
@@ -23,12 +25,14 @@ use super::{CallId, Config, WritableStore};
 use crate::apply::ApplyResult;
 use crate::command::RequestId;
 use crate::error::ApiError;
-use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
+use crate::membership::join::{JoinRequest, JoinResponse, JoinStep};
 use crate::membership::version::EntryType;
+use crate::membership::{ChangeRejection, MemberChange};
 use crate::mvcc::CacheMiss;
 use crate::response::Response;
 use conf_change::{ActiveConf, ConfChanges};
+use joins::{JoinChange, Joins};
 use leader_transfer::{LeaderTransfers, ShutdownTransfer};
 
 /// The part of a replica that owns the pending membership changes and leader transfers.
@@ -36,6 +40,7 @@ use leader_transfer::{LeaderTransfers, ShutdownTransfer};
 pub struct Membership {
     changes: ConfChanges,
     active: ActiveConf,
+    joins: Joins,
     transfers: LeaderTransfers,
     /// This is `Some` once the member has begun to shut down.
     shutdown: Option<ShutdownTransfer>,
@@ -47,6 +52,7 @@ impl Membership {
         Membership {
             changes: ConfChanges::new(config),
             active: ActiveConf::new(conf_index),
+            joins: Joins::default(),
             transfers: LeaderTransfers::default(),
             shutdown: None,
         }
@@ -113,6 +119,11 @@ impl Membership {
             writes.on_other_proposal();
         }
         outcome.rejected
+    }
+
+    /// Keeps track of how long this member has led with a quorum. The replica calls this on every tick.
+    pub(super) fn tick(&mut self, now: Instant, shared: &SharedState, peers: &Peers) {
+        self.joins.tick(now, shared, peers.liveness());
     }
 
     /// Queues the `change` that a peer has forwarded to the leader of `term`.
@@ -217,6 +228,41 @@ impl MembershipHandle<'_> {
     pub fn submit(&mut self, now: Instant, call: CallId, change: MemberChange) -> Result<(), ApiError> {
         self.shared.needs_iteration = true;
         self.membership.submit(now, call, change, self.shared, self.writes)
+    }
+
+    /// Takes the next step of a [join](crate::membership::join). The driver must have checked that the sender of
+    /// `request` may join.
+    ///
+    /// Returns the response, and the change that this member has proposed for the join, if any. No event follows.
+    pub fn on_join_request(
+        &mut self,
+        now: Instant,
+        request: &JoinRequest,
+    ) -> (JoinResponse, Option<MemberChange>) {
+        let (step, change) = match self.advance_join(now, request) {
+            Ok(change) => (JoinStep::Pending, Some(change)),
+            Err(step) => (step, None),
+        };
+        let members = self.shared.store.members().members().cloned().collect();
+        (JoinResponse { cluster: self.shared.config.cluster, members, step }, change)
+    }
+
+    fn advance_join(&mut self, now: Instant, request: &JoinRequest) -> Result<MemberChange, JoinStep> {
+        let Membership { joins, changes, .. } = self.membership;
+        let JoinChange { change, is_exempt } = joins.next_change(now, request, self.shared, self.peers)?;
+        let SharedState { raft, store, config, needs_iteration, .. } = self.shared;
+        let proposal = MemberProposal { change, request: None, learners_max: config.learners_max };
+        changes
+            .validate_and_propose(now, &proposal, is_exempt, raft, store.members(), self.peers.liveness())
+            .map_err(|reason| match reason {
+                ChangeRejection::UnhealthyCluster | ChangeRejection::NotEnoughStartedMembers => {
+                    JoinStep::Unhealthy
+                }
+                _ => JoinStep::Pending,
+            })?;
+        *needs_iteration = true;
+        self.writes.on_other_proposal();
+        Ok(proposal.change)
     }
 
     /// Transfers leadership to the member `to`. Writes wait during the transfer, for at most one election

@@ -26,6 +26,8 @@ pub(crate) struct PeerLiveness {
     activity: BTreeMap<MemberId, Activity>,
     /// When each peer that is recovering from data loss sent its last message.
     recovering_at: BTreeMap<MemberId, Instant>,
+    /// When each peer last sent a message that `activity` does not show.
+    also_heard_at: BTreeMap<MemberId, Instant>,
     /// The peers that have an open connection to this member, and when they opened it.
     connected_since: BTreeMap<MemberId, Instant>,
     /// When each peer last asked for a snapshot to replace its damaged store.
@@ -52,6 +54,7 @@ impl PeerLiveness {
             election_timeout: config.election_timeout(),
             activity: BTreeMap::new(),
             recovering_at: BTreeMap::new(),
+            also_heard_at: BTreeMap::new(),
             connected_since: BTreeMap::new(),
             damaged_at: BTreeMap::new(),
             closed: BTreeSet::new(),
@@ -69,9 +72,27 @@ impl PeerLiveness {
         activity.is_closed = false;
     }
 
+    /// Records a message that shows only that `from` runs, and not that it takes part.
+    pub(crate) fn on_sign_of_life(&mut self, now: Instant, from: MemberId) {
+        self.also_heard_at.insert(from, now);
+    }
+
+    /// Returns when `member` last sent any message, whatever its state. For this member, that is `now`.
+    pub(crate) fn heard_at(&self, now: Instant, member: MemberId) -> Option<Instant> {
+        let active_at = self.activity.get(&member).map(|activity| activity.last);
+        if member == self.local_id {
+            Some(now)
+        } else {
+            active_at.max(self.also_heard_at.get(&member).copied())
+        }
+    }
+
     /// Makes `peer` count as down until its next message.
     pub(crate) fn mark_down(&mut self, peer: MemberId) {
-        self.recovering_at.extend(self.activity.remove(&peer).map(|activity| (peer, activity.last)));
+        if let Some(Activity { last, .. }) = self.activity.remove(&peer) {
+            self.recovering_at.insert(peer, last);
+            self.on_sign_of_life(last, peer);
+        }
     }
 
     /// Records that `peer` has no usable store. It repeats that once per election timeout, and counts as down

@@ -33,9 +33,9 @@ use super::shared::SharedState;
 use super::{Config, Notice};
 use crate::checkpoint_meta::CONF_CHANGE;
 use crate::error::ApiError;
-use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
 use crate::membership::version::ClusterVersion;
+use crate::membership::{ClusterMembers, MemberChange};
 use attributes::AttributeProposer;
 use dispute::Dispute;
 use handshake::StopReason;
@@ -83,11 +83,18 @@ impl Peers {
         &self.liveness
     }
 
+    /// Returns the member that disputes the founding of `members`, if any.
+    pub(super) fn claimant(&self, members: &ClusterMembers) -> Option<MemberId> {
+        self.dispute.claimant(members)
+    }
+
     /// Takes note of a message from a member that has not been removed, before it is handled.
     pub(super) fn on_message(&mut self, now: Instant, message: &Message) {
         // Health messages go to all members, and need no durable term. They are no evidence that their sender still
         // hears or follows this one.
-        if !matches!(message, Message::Health { .. }) {
+        if matches!(message, Message::Health { .. }) {
+            self.liveness.on_sign_of_life(now, message.from());
+        } else {
             self.liveness.on_message(now, message.from());
         }
     }

@@ -55,6 +55,7 @@ pub(super) fn check(config: &Config, is_new: bool, now: UnixTime, log: &Logger) 
 fn names_peers(config: &Config) -> bool {
     config.initial_cluster.contains(',')
         || config.discovery.is_some()
+        || !config.join_urls.is_empty()
         || config.initial_cluster_state == ClusterState::Existing
 }
 
@@ -113,7 +114,10 @@ impl Checker<'_> {
         let (cas, revoked) = (self.read_cas(tls), self.read_crl(tls));
         let is_secure = config.listen_peer_urls.iter().any(|url| url.scheme().is_secure());
         // A member without peers needs no CA.
-        let needs_trust = cas.is_some() || config.initial_cluster.contains(',') || config.discovery.is_some();
+        let needs_trust = cas.is_some()
+            || config.initial_cluster.contains(',')
+            || config.discovery.is_some()
+            || !config.join_urls.is_empty();
         let cas = cas.or_else(|| is_secure.then(|| system_cas().ok())?).unwrap_or_default();
         let client_file = match tls.client_cert_file.as_str() {
             "" if is_secure && tls.requires_client_cert() => tls.cert_file.as_str(),

@@ -403,6 +403,10 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Do not sync writes to disk. A crash may lose acknowledged writes."),
     ]),
     ("Kontiki", &[
+        define("kontiki-join", Urls, "", Supported,
+            "Comma-separated peer URLs of members of a running cluster, in place of the --initial-cluster flags. \
+             A member without data joins that cluster, and replaces a silent member of the same name. It never \
+             founds a cluster. A voter ignores the flag."),
         define("kontiki-etcd-version", OneOf(&["3.6", "3.7"]), "3.7", Supported,
             "Version of etcd that the member reports and behaves as: 3.7 or 3.6. It does not affect the \
              stored data, so it can be changed at any restart."),
@@ -470,7 +474,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
     ("Other", &[
         define("config-file", Text, "", Supported,
             "Path of a YAML or JSON configuration file. If it is set, all other flags and environment \
-             variables are ignored, but --initial-cluster-state=existing still forbids founding a cluster."),
+             variables are ignored, but --initial-cluster-state=existing and --kontiki-join still forbid \
+             founding a cluster."),
         define("version", Bool, "false", Supported,
             "Print the version and exit."),
     ]),

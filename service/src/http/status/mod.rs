@@ -195,7 +195,7 @@ async fn login(body: Vec<u8>, host: &impl Host) -> Response {
 }
 
 /// Returns whether the value of a `Content-Type` header is `application/json`, with any parameters.
-fn is_json(content_type: &[u8]) -> bool {
+pub(super) fn is_json(content_type: &[u8]) -> bool {
     // A browser uses the last type of a comma-separated list, so the first one says nothing about the request.
     let media_type = content_type.split(|byte| *byte == b';').next().unwrap_or_default();
     media_type.trim_ascii().eq_ignore_ascii_case(b"application/json") && !content_type.contains(&b',')
