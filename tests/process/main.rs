@@ -47,6 +47,7 @@ mod foreign_peers;
 mod h2spec;
 mod hostile;
 mod import;
+mod join;
 mod kill9;
 mod kubernetes;
 mod leader_transfer;

@@ -364,6 +364,7 @@ fn simulator_checks() -> Vec<Check> {
         ("operator", &["--operator", "0..20000"]),
         ("old-copies", &["--old-copies", "0..5000"]),
         ("empty-majority", &["--empty-majority", "0..3000"]),
+        ("joins", &["--joins", "0..3000"]),
         ("filler", &["--filler", "0..300"]),
         ("new-seeds", &["--new-seeds"]),
         ("seeded-bugs", &["--bugs"]),

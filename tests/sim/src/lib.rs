@@ -36,6 +36,7 @@
 //!   [`operator::old_copies`] puts a majority back to old copies of its disks.
 //!   [`operator::empty_majority`] starts a majority without its volumes.
 //!   [`operator::filler`] lets one prefix fill the store while others are written.
+//! - [`joins`] lets hosts join by themselves and replace members, under faults and beside their clones.
 //! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
 //!   [`fairness::writers`] sends floods of costly writes to replica threads whose work takes time.
 //! - [`links`] runs the state machines of the peer connections over slow, distant and proxied links.
@@ -83,6 +84,7 @@ pub mod faults;
 pub mod hash;
 pub mod hostile;
 pub mod http;
+pub mod joins;
 pub mod leader_stickiness;
 pub mod links;
 pub mod liveness;

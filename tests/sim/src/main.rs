@@ -94,6 +94,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     empty_majority: Option<SeedSelection>,
 
+    /// Run seeds in which hosts join by themselves and replace members, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    joins: Option<SeedSelection>,
+
     /// Run seeds in which one prefix fills the store, or run one and print its trace
     ///
     /// Each seed runs only once.
@@ -204,6 +210,12 @@ fn main() -> ExitCode {
         }
         Args { empty_majority: Some(SeedSelection::Many(seeds)), .. } => {
             run_once_each("empty-majority", seeds, |seed| empty_majority::run(seed, &mut Trace::default()))
+        }
+        Args { joins: Some(SeedSelection::One(seed)), .. } => {
+            print_network_trace("joins", seed, sim::joins::run)
+        }
+        Args { joins: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("joins", seeds, |seed| sim::joins::run(seed, &mut Trace::default()))
         }
         Args { filler: Some(SeedSelection::One(seed)), .. } => {
             print_network_trace("filler", seed, filler::run)

@@ -9,7 +9,7 @@ use crate::cluster::{self, copy_on_write, recovery};
 use crate::fairness::{self, writers};
 use crate::operator::{self, empty_majority, filler, old_copies};
 use crate::trace::Trace;
-use crate::{catch_up, directed, links, liveness, seeds};
+use crate::{catch_up, directed, joins, links, liveness, seeds};
 
 /// The distance between the first seeds of two consecutive days.
 const SEEDS_PER_DAY: u64 = 1_000_000;
@@ -47,6 +47,7 @@ pub const KINDS: [RunKind; 16] = [
     RunKind { option: "fairness", count: 4, run: |seed| fairness::run(seed).map(drop) },
     RunKind { option: "writers", count: 6, run: |seed| writers::run(seed).map(drop) },
     RunKind { option: "catch-up", count: 20, run: |seed| catch_up::run(seed).map(drop) },
+    RunKind { option: "joins", count: 300, run: |seed| joins::run(seed, &mut Trace::default()).map(drop) },
     RunKind { option: "links", count: 100, run: |seed| links::run(seed, &mut Trace::default()) },
     RunKind { option: "twins", count: 300, run: |seed| links::twins::run(seed, &mut Trace::default()) },
     RunKind { option: "liveness", count: 400, run: |seed| liveness::run(seed).map(drop) },

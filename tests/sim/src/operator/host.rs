@@ -137,7 +137,7 @@ impl Host {
     }
 
     /// Makes the power fail after `operations` further disk operations, unless a failure is already pending.
-    pub(super) fn schedule_power_cut(&mut self, operations: u64) {
+    pub(crate) fn schedule_power_cut(&mut self, operations: u64) {
         if self.power_cut_at.is_none() {
             let at = self.directory.disk.operations() + operations;
             self.directory.disk.inject(at, Fault::PowerCut);
@@ -145,7 +145,7 @@ impl Host {
         }
     }
 
-    pub(super) fn is_power_off(&self) -> bool {
+    pub(crate) fn is_power_off(&self) -> bool {
         self.power_cut_at.is_some_and(|at| self.directory.disk.operations() > at)
     }
 

@@ -7,6 +7,7 @@ mod data_loss;
 mod directed;
 mod disks;
 mod fairness;
+mod joins;
 mod lagging;
 mod liveness;
 mod members;
