@@ -7,8 +7,13 @@
 use serde::{Deserialize, Serialize};
 
 use crate::pb::member_health::StuckReport;
+use crate::tls::connected::{CertificateFault, FaultyClient};
 use crate::tls::expiry::CertificateExpiry;
 use crate::usage::UsageReport;
+
+/// The number of committed entries that a member must lack to be reported as behind. A learner that lacks fewer has
+/// caught up. The status page has the same number.
+pub const LAG_WARNING_ENTRIES: u64 = 10_000;
 
 /// The state of one member at one moment, as served by `GET /status/data`. It contains no values of keys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -68,6 +73,10 @@ pub struct StatusReport {
     pub certificates: Vec<CertificateExpiry>,
     /// The reasons why the TLS files on disk cannot be reloaded, each of which names its files.
     pub tls_reload_errors: Vec<String>,
+    /// The connected clients whose certificates need attention, most urgent first and at most five.
+    pub faulty_clients: Vec<FaultyClient>,
+    /// Whether authentication is enabled.
+    pub is_auth_enabled: bool,
 }
 
 /// The kind of data that a member has lost. The names are those of the label `kind` of `kontiki_repair_in_progress`.
@@ -104,14 +113,41 @@ pub struct HealthSummary {
     /// Whether the TLS files on disk cannot be reloaded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_tls_reload_failing: bool,
+    /// The most urgent fault among the certificates of the connected clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_fault: Option<CertificateFault>,
+    /// Whether this member has no leader to which it is connected, so that it cannot check a password.
+    #[serde(default)]
+    pub is_leaderless: bool,
+    /// Whether authentication is enabled, which the response to any request without a user also shows.
+    #[serde(default)]
+    pub is_auth_enabled: bool,
 }
 
 impl From<StatusReport> for HealthSummary {
     fn from(report: StatusReport) -> HealthSummary {
         let is_tls_reload_failing = !report.tls_reload_errors.is_empty();
-        let StatusReport { name, member_id, members, shedding, is_starting, data_loss, .. } = report;
+        let client_fault = report.faulty_clients.first().map(|client| client.fault);
+        // A learner never campaigns, so it goes on naming a leader that has gone.
+        let is_gone =
+            |id: &String| report.members.iter().any(|member| member.id == *id && !member.is_connected);
+        let is_leaderless = report.raft.leader_id.as_ref().is_none_or(is_gone);
+        let StatusReport {
+            name, member_id, members, shedding, is_starting, data_loss, is_auth_enabled, ..
+        } = report;
         let stuck = members.into_iter().find(|member| member.id == member_id).and_then(|own| own.stuck);
-        HealthSummary { name, member_id, stuck, shedding, is_starting, data_loss, is_tls_reload_failing }
+        HealthSummary {
+            name,
+            member_id,
+            stuck,
+            shedding,
+            is_starting,
+            data_loss,
+            is_tls_reload_failing,
+            client_fault,
+            is_leaderless,
+            is_auth_enabled,
+        }
     }
 }
 
@@ -154,8 +190,14 @@ pub struct MemberReport {
     pub client_urls: Vec<String>,
     /// The advertised peer URLs, without credentials.
     pub peer_urls: Vec<String>,
+    /// The URL below which the member serves HTTP, if it is known and other hosts can reach it.
+    pub http_url: Option<String>,
+    /// The member's storage quota, which is 0 if it has none. It is unknown until the member has been connected.
+    pub quota_bytes: Option<u64>,
     /// Whether the member is a learner.
     pub is_learner: bool,
+    /// Whether the member is a learner that has caught up. Only the leader knows it.
+    pub awaits_promotion: bool,
     /// Whether the reporting member has a connection to this one. It is true for the reporting member itself.
     pub is_connected: bool,
     /// Whether this follower has been silent for an election timeout or is repairing its data. Only the leader

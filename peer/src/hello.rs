@@ -14,17 +14,18 @@
 //!                            lane (1; 0 is urgent, 1 is bulk), version (string),
 //!                            number of peer URLs (1), each peer URL (string),
 //!                            dialled URL (string), state, liveness
-//!                  response: kind (1), number (8), text (string), and for kind 0: state, liveness;
+//!                  response: kind (1), number (8), text (string), and for kind 0: state, liveness, settings;
 //!                            for kind 7: member ID (8)
 //!                  state:    cluster version (4), founding identifier (8; 0 if unknown), founding index (8),
 //!                            flags (1; 1: the receiver has run, 2: the sender speaks for its cluster,
 //!                            4: the sender was restored or imported)
 //!                  liveness: incarnation (8), keepalive interval in milliseconds (4)
+//!                  settings: storage quota in bytes (8; 0 if there is none), HTTP URL (string)
 //!       -     4  CRC-32C of all preceding bytes
 //! ```
 //!
 //! Later versions may append fields to a body, so a decoder ignores trailing bytes in it. Every field
-//! above is required.
+//! above is required, except for the settings, which Kontiki 0.3 does not send.
 //!
 //! The framing and the first three fields of a response are the same in every format. A listener therefore
 //! rejects a dialer of another format under that dialer's format number, so that it can read the reason.
@@ -82,6 +83,15 @@ pub struct Liveness {
     pub keepalive_interval_ms: u32,
 }
 
+/// The settings of a listener that the dialer shows on its status page. They have no effect on the dialer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberSettings {
+    /// The storage quota, or 0 if there is none.
+    pub quota_bytes: u64,
+    /// The URL below which the member serves HTTP to clients, or an empty string if other hosts can reach none.
+    pub http_url: String,
+}
+
 /// The first message on a peer connection, sent by the dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
@@ -117,6 +127,8 @@ pub enum HelloResponse {
         state: PeerState,
         /// The listener's incarnation, and the keepalives that it asks for.
         liveness: Liveness,
+        /// The listener's settings, if it has sent them.
+        settings: Option<MemberSettings>,
     },
     /// The listener rejects the connection and closes it.
     Rejected {
@@ -311,9 +323,13 @@ impl HelloResponse {
             body.put_u8(kind);
             body.put_u64_le(number);
             put_text(body, text);
-            if let HelloResponse::Accepted { state, liveness, .. } = self {
+            if let HelloResponse::Accepted { state, liveness, settings, .. } = self {
                 put_state(body, state);
                 put_liveness(body, *liveness);
+                if let Some(MemberSettings { quota_bytes, http_url }) = settings {
+                    body.put_u64_le(*quota_bytes);
+                    put_text(body, http_url);
+                }
             } else if let HelloResponse::Rejected { reason: HandshakeError::Listed(listing) } = self {
                 body.put_u64_le(listing.member.0);
             }
@@ -337,7 +353,8 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
                 let supported_version = ClusterVersion(u32::try_from(number).ok()?);
                 let state = body.state(supported_version)?;
                 let liveness = body.liveness()?;
-                return Some(HelloResponse::Accepted { version: text, state, liveness });
+                let settings = body.settings();
+                return Some(HelloResponse::Accepted { version: text, state, liveness, settings });
             }
             1 => HandshakeError::Cluster { theirs: number },
             2 => HandshakeError::Member { theirs: MemberId(number) },
@@ -440,6 +457,10 @@ impl BodyReader<'_> {
         })
     }
 
+    fn settings(&mut self) -> Option<MemberSettings> {
+        Some(MemberSettings { quota_bytes: self.read_u64()?, http_url: self.text()? })
+    }
+
     /// Reads the fields that [`put_state`] writes.
     fn state(&mut self, supported_version: ClusterVersion) -> Option<PeerState> {
         let cluster_version = ClusterVersion(u32::from_le_bytes(self.take()?));
@@ -507,7 +528,7 @@ mod tests {
             not_admitted(NotAdmitted::Twin),
         ];
         let Hello { version, state, liveness, .. } = hello();
-        let mut responses = vec![HelloResponse::Accepted { version, state, liveness }];
+        let mut responses = vec![HelloResponse::Accepted { version, state, liveness, settings: None }];
         responses.extend(errors.map(|reason| HelloResponse::Rejected { reason }));
         responses
     }
@@ -607,6 +628,21 @@ mod tests {
             bytes.extend_from_slice(b"a future field");
         });
         assert_eq!(decode_hello(&longer), Ok(Some((hello(), longer.len()))));
+    }
+
+    /// A release that does not know the settings ignores them as trailing bytes.
+    #[test]
+    fn settings_follow_the_fields_of_an_earlier_release() {
+        let Hello { version, state, liveness, .. } = hello();
+        let settings = Some(MemberSettings { quota_bytes: 7, http_url: "http://b:2".into() });
+        let response = HelloResponse::Accepted { version, state, liveness, settings };
+        let earlier = responses()[0].encode();
+        let expected = encode_frame(FORMAT, |body| {
+            body.extend_from_slice(&earlier[HEAD_LEN..earlier.len() - CRC_LEN]);
+            body.extend_from_slice(b"\x07\0\0\0\0\0\0\0\x0a\0http://b:2");
+        });
+        assert_eq!(response.encode(), expected);
+        assert_eq!(decode_hello_response(&expected), Ok(Some((response, expected.len()))));
     }
 
     #[test]

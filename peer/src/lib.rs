@@ -35,7 +35,8 @@ pub use decode::decode;
 pub use encode::Encoder;
 pub use frame::{FRAME_LEN_MAX, KEEPALIVE};
 pub use hello::{
-    HandshakeError, Hello, HelloResponse, Liveness, NotAdmitted, decode_hello, decode_hello_response,
+    HandshakeError, Hello, HelloResponse, Liveness, MemberSettings, NotAdmitted, decode_hello,
+    decode_hello_response,
 };
 pub use send_buffer::SendBuffer;
 

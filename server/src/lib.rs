@@ -19,6 +19,7 @@
 //! | `tasks` | components that run beside the replica's event loop, such as automatic compaction |
 //! | `conn`, `peers`, `disk_io` | client connections, peer connections and disk operations |
 //! | `context` | the state that all tasks of one thread share |
+//! | `member_settings` | the settings that members tell each other for the status page |
 //! | [`process`] | signals, systemd and re-execution |
 //! | [`bootstrap`], [`tls`], [`config`] | cluster bootstrap, TLS and flags |
 //! | `runtime`, [`telemetry`], [`version`] | the I/O backends, logs and metrics, and version numbers |
@@ -50,6 +51,7 @@ mod damage;
 mod disk_io;
 mod http;
 pub mod lifecycle;
+mod member_settings;
 mod peers;
 pub mod process;
 mod runtime;

@@ -98,7 +98,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         state: Default::default(),
         peer_urls: vec!["http://b:2380".to_owned()],
     };
-    let welcome = peer::HelloResponse::Accepted { version, state: Default::default(), liveness };
+    let settings = Some(peer::MemberSettings { quota_bytes: 6, http_url: "http://c:2379".to_owned() });
+    let welcome = peer::HelloResponse::Accepted { version, state: Default::default(), liveness, settings };
     let rejected = peer::HelloResponse::Rejected { reason: peer::HandshakeError::Cluster { theirs: 5 } };
     let mut seeds = vec![[&[0], &hello.encode()[..]].concat()];
     seeds.extend([welcome, rejected].map(|reply| [&[1], &reply.encode()[..]].concat()));

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use x509_cert::der::DateTime;
 
@@ -54,8 +54,16 @@ impl CertificateExpiry {
     ///
     /// A CA is ignored if the file also has its renewal, which is a later certificate with the same subject and key.
     pub fn of(file: &str, pem: &[u8], starts_with_leaf: bool) -> Option<CertificateExpiry> {
-        let encoded = super::pem::certificates(pem).into_iter();
-        let all: Vec<X509> = encoded.filter_map(|der| super::identifiers::decode(&der).ok()).collect();
+        CertificateExpiry::of_chain(file, &super::pem::certificates(pem), starts_with_leaf)
+    }
+
+    /// Works like [`CertificateExpiry::of`], with the certificates in DER form.
+    pub(super) fn of_chain(
+        file: &str,
+        encoded: &[CertificateDer<'_>],
+        starts_with_leaf: bool,
+    ) -> Option<CertificateExpiry> {
+        let all: Vec<X509> = encoded.iter().filter_map(|der| super::identifiers::decode(der).ok()).collect();
         let end = |certificate: &X509| certificate.tbs_certificate().validity().not_after.to_unix_duration();
         let renews = |new: &X509, old: &X509| {
             let (a, b) = (new.tbs_certificate(), old.tbs_certificate());

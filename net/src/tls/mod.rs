@@ -8,7 +8,8 @@
 //! [`protocol`] selects versions and cipher suites, [`identity`] and [`crl`] parse the files with [`pem`], and [`names`]
 //! extracts the names from a certificate. [`trust`] verifies chains, and [`verifier`] adds etcd's checks of
 //! client certificates. [`server`] and [`client`] combine these into configurations for accepting and opening
-//! connections. [`own_chain`] applies the same rules to a member's own certificates.
+//! connections. [`own_chain`] applies the same rules to a member's own certificates, and [`connected`] to those of
+//! the clients that are already connected.
 //!
 //! The cryptography provider is `aws-lc-rs`, which has the post-quantum key exchange that etcd negotiates.
 //!
@@ -17,6 +18,7 @@
 
 mod certificate;
 pub mod client;
+pub mod connected;
 pub mod crl;
 pub mod expiry;
 mod identifiers;

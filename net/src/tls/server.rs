@@ -23,6 +23,7 @@ pub struct Server {
     /// another group. That costs a round trip and most of a handshake's CPU time, and Go's server does not do it.
     fast_groups: Arc<ServerConfig>,
     all_groups: Arc<ServerConfig>,
+    client_verifier: Option<Arc<ClientVerifier>>,
 }
 
 impl Server {
@@ -37,8 +38,9 @@ impl Server {
         identity: Arc<CertifiedKey>,
         client_verifier: Option<ClientVerifier>,
     ) -> Result<Server, rustls::Error> {
-        let verifier: Arc<dyn ClientCertVerifier> = match client_verifier {
-            Some(client_verifier) => Arc::new(client_verifier),
+        let client_verifier = client_verifier.map(Arc::new);
+        let verifier: Arc<dyn ClientCertVerifier> = match client_verifier.clone() {
+            Some(client_verifier) => client_verifier,
             None => WebPkiClientVerifier::no_client_auth(),
         };
         let config = |provider| -> Result<Arc<ServerConfig>, rustls::Error> {
@@ -55,7 +57,13 @@ impl Server {
         Ok(Server {
             fast_groups: config(Arc::new(fast))?,
             all_groups: config(Arc::clone(&protocol.provider))?,
+            client_verifier,
         })
+    }
+
+    /// Returns the verifier of client certificates, or `None` if clients need none.
+    pub fn client_verifier(&self) -> Option<&Arc<ClientVerifier>> {
+        self.client_verifier.as_ref()
     }
 
     /// Selects the configuration for a client from its ClientHello.

@@ -4,12 +4,13 @@
 //! to the cost of other requests.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use engine::replica::{Condition, Direction, StuckCause, TransferProgress, dispute_advice};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId};
+use net::tls::connected::FaultyClient;
 use net::tls::expiry::CertificateExpiry;
 use net::usage::UsageReport;
 use service::http::status::space::{MemberSpace, free_space, next_step};
@@ -22,6 +23,7 @@ use tuning::profile::IoBackendKind;
 
 use super::backups::BackupReports;
 use crate::config::Config;
+use crate::member_settings::KnownSettings;
 use crate::telemetry::logging::{printable, redact_urls};
 use crate::telemetry::metrics::{Metrics, MetricsSummary};
 use crate::telemetry::space::NAMED_FILLERS_MAX;
@@ -39,6 +41,9 @@ pub(crate) struct StatusSource {
     backups: Mutex<BackupReports>,
     certificates: Mutex<Vec<CertificateExpiry>>,
     tls_reload_errors: Mutex<Vec<String>>,
+    faulty_clients: Mutex<Vec<FaultyClient>>,
+    settings: Arc<KnownSettings>,
+    has_http_listeners: bool,
     needs_compaction: AtomicBool,
     key_prefix_depth: usize,
 }
@@ -56,6 +61,9 @@ impl StatusSource {
             backups: Mutex::default(),
             certificates: Mutex::default(),
             tls_reload_errors: Mutex::default(),
+            faulty_clients: Mutex::default(),
+            settings: Arc::new(KnownSettings::new(config)),
+            has_http_listeners: !config.listen_client_http_urls.is_empty(),
             needs_compaction: AtomicBool::new(false),
             key_prefix_depth: config.key_prefix_depth,
         }
@@ -80,6 +88,31 @@ impl StatusSource {
     /// Replaces the reasons why the TLS files cannot be reloaded.
     pub(crate) fn set_tls_reload_errors(&self, errors: Vec<String>) {
         *self.tls_reload_errors.lock().unwrap_or_else(PoisonError::into_inner) = errors;
+    }
+
+    /// Replaces the list of the connected clients whose certificates need attention.
+    pub(crate) fn set_faulty_clients(&self, clients: Vec<FaultyClient>) {
+        *self.faulty_clients.lock().unwrap_or_else(PoisonError::into_inner) = clients;
+    }
+
+    /// Returns the settings that this member exchanges with its peers.
+    pub(crate) fn settings(&self) -> Arc<KnownSettings> {
+        Arc::clone(&self.settings)
+    }
+
+    /// Adds to `report` the settings of its member, whose ID is `id`, as far as this member, `local_id`, knows them.
+    fn with_settings(&self, report: MemberReport, id: MemberId, local_id: MemberId) -> MemberReport {
+        let settings =
+            if id == local_id { Some(self.settings.own().clone()) } else { self.settings.of_peer(id) };
+        let quota_bytes = settings.as_ref().map(|settings| settings.quota_bytes);
+        let is_http = |url: &String| url.starts_with("http://") || url.starts_with("https://");
+        let http_url = match settings {
+            Some(settings) => Some(settings.http_url).filter(is_http),
+            // The other member probably has the same flags, with which its client URLs serve only gRPC.
+            None if self.has_http_listeners => None,
+            None => report.client_urls.iter().find(|url| is_http(url)).cloned(),
+        };
+        MemberReport { quota_bytes, http_url, ..report }
     }
 
     /// Records whether the member warns that its history is not being compacted.
@@ -124,7 +157,9 @@ impl StatusSource {
     ) -> StatusReport {
         let summary = metrics.summary();
         let alarms = status.alarms.iter();
-        let member = |member: &Member| member_report(member, status, &summary);
+        let member = |member: &Member| {
+            self.with_settings(member_report(member, status, &summary), member.id, status.member_id)
+        };
         let members = status.members.iter().map(member).collect();
         let voters = &status.raft.conf_state.voters;
         let founding = status.founding.map(|founding| founding.id);
@@ -178,6 +213,8 @@ impl StatusSource {
             },
             certificates: self.certificates.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             tls_reload_errors: self.tls_reload_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            faulty_clients: self.faulty_clients.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            is_auth_enabled: status.is_auth_enabled,
             backup: backups.of(founding).cloned(),
         }
     }
@@ -214,7 +251,10 @@ fn member_report(member: &Member, status: &ReplicaStatus, summary: &MetricsSumma
         name: member.name.clone(),
         client_urls: redact(&member.client_urls),
         peer_urls: redact(&member.peer_urls),
+        http_url: None,
+        quota_bytes: None,
         is_learner: member.is_learner,
+        awaits_promotion: status.learners_awaiting_promotion().any(|id| id == member.id),
         is_connected: member.id == status.member_id || summary.connected_peers.contains(&hex(member.id)),
         is_inactive: status.inactive_followers.contains(&member.id),
         is_repairing: is_repairing(member.id, status),

@@ -1,9 +1,10 @@
-//! Reports the expiry of the certificates in use, and any failure to reload them, to the metrics and the status
-//! endpoints. Expiries are also logged here.
+//! Reports the expiry of the certificates in use, any failure to reload them, and the connected clients whose certificates
+//! need attention, to the metrics and the status endpoints. The expiries of the member's files are also logged here.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use net::tls::connected::{CertificateFault, FaultyClient};
 use net::tls::expiry::ExpiryState;
 use rustls::pki_types::UnixTime;
 
@@ -15,6 +16,9 @@ use crate::tls::{ExpiryLog, TlsAcceptor};
 
 /// The time between two reports, which is also how long a reloaded file can take to show in them.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of clients that the status report names. The metric counts the connections of all.
+const NAMED_CLIENTS_MAX: usize = 5;
 
 /// Reports on the certificates of `acceptors`, which are those of clients and of peers, for as long as the member runs.
 pub(super) async fn report_certificates(
@@ -39,7 +43,22 @@ pub(super) async fn report_certificates(
         }
         status.set_certificates(expiries);
         report_reload_errors(&acceptors, &metrics, &status);
+        if let Some(clients) = acceptors[0].faulty_clients().await {
+            report_clients(&clients, &metrics, &status);
+        }
         runtime.sleep(INTERVAL).await;
+    }
+}
+
+fn report_clients(clients: &[FaultyClient], metrics: &Metrics, status: &StatusSource) {
+    status.set_faulty_clients(clients.iter().take(NAMED_CLIENTS_MAX).cloned().collect());
+    for fault in CertificateFault::ALL {
+        let connections =
+            clients.iter().filter(|client| client.fault == fault).map(|client| client.connections);
+        metrics
+            .faulty_client_connections
+            .with_label_values(&[fault.name()])
+            .set(connections.sum::<u64>() as f64);
     }
 }
 

@@ -4,10 +4,12 @@ use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use peer::Malformed;
 
 use super::local_peer::LocalPeer;
+use crate::member_settings::KnownSettings;
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
@@ -20,6 +22,7 @@ pub(super) struct SocketContext<P> {
     pub log: Logger,
     pub rejections: RejectionLog,
     pub metrics: Rc<PeerMetrics>,
+    pub settings: Arc<KnownSettings>,
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
     pub local: LocalPeer,
     pub tls: TlsConnector,

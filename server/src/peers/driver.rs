@@ -229,9 +229,10 @@ impl<P: PeerSink> Driver<P> {
                 .map_err(|reason| io::Error::other(self.report_refusal(dial.to, address, reason)))
         };
         let rejection = match response {
-            HelloResponse::Accepted { state, liveness, .. } => {
+            HelloResponse::Accepted { state, liveness, settings, .. } => {
                 admit(liveness.incarnation)?;
                 sink.check_peer(dial.to, &state).map_err(|refusal| handshake::dial_error(refusal, &state))?;
+                self.shared.settings.set_peer(dial.to, settings);
                 return Ok((state, liveness));
             }
             HelloResponse::Rejected { reason } => reason,

@@ -34,6 +34,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use context::SocketContext;
@@ -49,6 +50,7 @@ use net::gocompat::url::Url;
 use peer::connections::{Connections, Timeouts};
 use peer::{self, HandshakeError, Hello, HelloResponse, Lane, NotAdmitted};
 
+use crate::member_settings::KnownSettings;
 use crate::runtime::{Runtime, Stream, random};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
@@ -87,6 +89,8 @@ pub(crate) struct TransportDeps<P> {
     pub runtime: Runtime,
     pub log: Logger,
     pub metrics: Rc<PeerMetrics>,
+    /// The settings that this member sends in its handshakes, and the place for those that it receives.
+    pub settings: Arc<KnownSettings>,
     /// The read buffer that all connections of the thread share.
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
     /// Performs the TLS handshake for `https` and `unixs` peer URLs.
@@ -132,13 +136,14 @@ impl<P: PeerSink> Transport<P> {
             etcd_version,
             authenticates_peers,
         } = config;
-        let TransportDeps { runtime, log, metrics, read_buffer, tls, sink } = deps;
+        let TransportDeps { runtime, log, metrics, settings, read_buffer, tls, sink } = deps;
         let incarnation = NonZeroU64::new(u64::from_le_bytes(random())).unwrap_or(NonZeroU64::MIN);
         let connections = Connections::new(Instant::now(), timeouts, incarnation);
         let (liveness, peer_urls) = (connections.liveness(), RefCell::new(peer_urls));
         let local = LocalPeer { cluster_id, member_id, etcd_version, liveness, peer_urls };
         let rejections = RejectionLog::new(log.clone());
-        let shared = SocketContext { runtime, log, rejections, metrics, read_buffer, local, tls, sink };
+        let shared =
+            SocketContext { runtime, log, rejections, metrics, settings, read_buffer, local, tls, sink };
         let others = initial_members.into_iter().filter(|member| member.id != member_id);
         Transport {
             authenticates_peers,
@@ -172,6 +177,7 @@ impl<P: PeerSink> Transport<P> {
         }
         let mut peers = merge_urls(members, &mut self.announced.borrow_mut());
         peers.remove(&local.member_id);
+        self.driver.shared.settings.retain_peers(|id| peers.contains_key(id));
         let mut unwanted = self.driver.select_peers(is_unrelated);
         self.driver.update(|connections, now| {
             let mut lanes = self.driver.lanes.borrow_mut();
@@ -267,7 +273,8 @@ impl<P: PeerSink> Transport<P> {
         let AcceptedPeer { handshake, remote, hello, state } = peer;
         let shared = &self.driver.shared;
         let (version, liveness) = (shared.local.etcd_version.release().to_owned(), shared.local.liveness);
-        let response = HelloResponse::Accepted { version, state, liveness };
+        let settings = Some(shared.settings.own().clone());
+        let response = HelloResponse::Accepted { version, state, liveness, settings };
         self.driver.run_accepted(handshake, remote, &hello, &response).await
     }
 

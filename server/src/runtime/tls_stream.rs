@@ -7,10 +7,12 @@
 
 use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BytesMut;
 use futures_io::{AsyncRead, AsyncWrite};
+use net::tls::connected::PresentedChain;
 use net::tls::crl::ChainSerials;
 use rustls::Connection;
 
@@ -31,6 +33,8 @@ const LARGE_BUFFER_BYTES_MIN: usize = 2 * RECORD_BYTES_MAX;
 pub struct TlsStream<S> {
     /// Lets a new revocation list end the connection. This field precedes the socket, so that it is dropped first.
     _revocable: Option<SharedSocket<ChainSerials>>,
+    /// Counts the connection among those that use the client's certificate.
+    _presented: Option<Arc<PresentedChain>>,
     pub(super) socket: S,
     session: Connection,
     /// Whether a writer is waiting for the socket to become writable.
@@ -38,15 +42,16 @@ pub struct TlsStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
-    /// Wraps `socket` in `session`, which must have completed its handshake on that socket. `revocable` is kept for as
-    /// long as the socket is open.
+    /// Wraps `socket` in `session`, which must have completed its handshake on that socket. `revocable` and `presented`
+    /// are kept for as long as the socket is open.
     pub(crate) fn new(
         socket: S,
         mut session: Connection,
         revocable: Option<SharedSocket<ChainSerials>>,
+        presented: Option<Arc<PresentedChain>>,
     ) -> TlsStream<S> {
         session.set_buffer_limit(Some(WRITE_BUFFER_BYTES_MAX));
-        TlsStream { _revocable: revocable, socket, session, blocked: false }
+        TlsStream { _revocable: revocable, _presented: presented, socket, session, blocked: false }
     }
 
     /// Returns the peer's certificate in DER form, or `None` if it presented none.

@@ -8,6 +8,7 @@ use engine::replica::view::StartupPhase;
 use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause, TransferProgress};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
+use net::status::LAG_WARNING_ENTRIES;
 use service::Dispatcher;
 use service::http::status::DataLoss;
 use service::rpc::health_report;
@@ -73,6 +74,7 @@ pub(crate) struct ReplicaStatus {
     pub revision: Revision,
     pub compact_revision: Revision,
     pub auth_revision: u64,
+    pub is_auth_enabled: bool,
     /// Number of keys at the current revision.
     pub keys: u64,
     /// Total size of the keys and values of all puts since the store was opened, in bytes.
@@ -104,6 +106,17 @@ pub(crate) struct ReplicaStatus {
 }
 
 impl ReplicaStatus {
+    /// Returns the learners that are active and have caught up. Only the leader knows any.
+    pub(crate) fn learners_awaiting_promotion(&self) -> impl Iterator<Item = MemberId> {
+        let awaits_promotion = |follower: &&raft::FollowerStatus| {
+            self.raft.conf_state.is_learner(follower.id)
+                && !self.inactive_followers.contains(&follower.id)
+                && follower.match_index.0 > 0
+                && self.commit_index.saturating_sub(follower.match_index.0) < LAG_WARNING_ENTRIES
+        };
+        self.raft.followers.iter().filter(awaits_promotion).map(|follower| follower.id)
+    }
+
     /// Adds the counters of a replica that ran earlier in this process.
     pub(crate) fn add_counters(&mut self, earlier: &ReplicaStatus) {
         self.terms_rejected += earlier.terms_rejected;
@@ -166,6 +179,7 @@ impl ReplicaStatus {
             revision: state.revision,
             compact_revision: state.compacted,
             auth_revision: replica.auth().revision,
+            is_auth_enabled: replica.auth().enabled,
             keys: root.live,
             put_bytes: store.put_bytes(),
             compacted_keys: store.reclaim_state().stats().obsolete_records,

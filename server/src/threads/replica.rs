@@ -87,6 +87,7 @@ impl ReplicaThread {
                 runtime: event_loop.context.runtime,
                 log: event_loop.context.log.clone(),
                 metrics: Rc::clone(&event_loop.context.metrics.peers),
+                settings: http.status.settings(),
                 read_buffer: Rc::clone(&event_loop.context.read_buffer),
                 tls: deps.peer_tls,
                 sink: context(),

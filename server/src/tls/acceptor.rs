@@ -3,10 +3,13 @@
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use net::tls::connected::FaultyClient;
 use net::tls::expiry::CertificateExpiry;
 use net::tls::names::CertNames;
+use rustls::pki_types::UnixTime;
 
 use super::handshake::{self, HANDSHAKE_TIMEOUT, HandshakeFailure, timed_out};
 use super::san_check;
@@ -51,6 +54,18 @@ impl TlsAcceptor {
     /// Returns the expiry of each certificate file that new connections use.
     pub fn expiries(&self) -> Vec<CertificateExpiry> {
         self.state.as_ref().map(|tls| tls.configs.current().expiries.clone()).unwrap_or_default()
+    }
+
+    /// Returns the connected clients of all threads whose certificates need attention, or `None` if clients need no
+    /// certificate. Only one task may call this, and it must do so regularly, because closed connections are forgotten here.
+    pub async fn faulty_clients(&self) -> Option<Vec<FaultyClient>> {
+        let tls = self.state.as_ref()?;
+        let verifier = Arc::clone(tls.configs.current().server.as_ref()?.client_verifier()?);
+        let clients = Arc::clone(&tls.configs.clients);
+        if clients.is_empty() {
+            return Some(Vec::new());
+        }
+        Some(tls.runtime.spawn_blocking(move || clients.check(&verifier, UnixTime::now())).await)
     }
 
     /// Returns why the files on disk cannot be reloaded, if new connections use earlier ones for that reason. The

@@ -180,7 +180,8 @@ async fn finish(
         if !session.is_handshaking() {
             let chain = session.peer_certificates().unwrap_or_default();
             let revocable = steps.tls.configs.make_revocable(&socket, chain).map_err(io::Error::other)?;
-            return Ok(Stream::Tls(Box::new(TlsStream::new(socket, session, revocable))));
+            let presented = steps.tls.add_client(&socket, chain);
+            return Ok(Stream::Tls(Box::new(TlsStream::new(socket, session, revocable, presented))));
         }
         let received = poll_fn(|context| {
             would_block_to_pending(session.read_tls(&mut SyncAdapter { socket: &mut socket, context }))

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use net::tls::connected::{ConnectedClients, PresentedChain};
 use net::tls::crl::{ChainSerials, CrlError};
 use rustls::pki_types::CertificateDer;
 
@@ -33,6 +34,8 @@ pub struct SharedConfigs {
     current: Arc<RwLock<TlsConfigs>>,
     /// The open connections of all threads to which the revocation list applies.
     revocable: SharedSockets<ChainSerials>,
+    /// The certificates of the open connections of all threads. It stays empty for peers.
+    pub(super) clients: Arc<ConnectedClients>,
     /// Whether the address of an incoming connection must match its certificate.
     pub(super) checks_addresses: bool,
 }
@@ -42,6 +45,7 @@ impl SharedConfigs {
         SharedConfigs {
             current: Arc::new(RwLock::new(configs)),
             revocable: SharedSockets::default(),
+            clients: Arc::default(),
             checks_addresses,
         }
     }
@@ -116,6 +120,19 @@ impl TlsState {
             rejections: RefCell::default(),
             reload_error: RefCell::default(),
         }
+    }
+
+    /// Records that the client on `socket` has presented `chain`, until the result is dropped. Peers are left out, because
+    /// each of them reloads its own files, and reports on them.
+    pub(super) fn add_client(
+        &self,
+        socket: &Stream,
+        chain: &[CertificateDer<'static>],
+    ) -> Option<Arc<PresentedChain>> {
+        if self.kind == ConnectionKind::Peer || chain.is_empty() {
+            return None;
+        }
+        self.configs.clients.add(socket.peer_addr().map(|address| address.ip().to_canonical()), chain)
     }
 
     /// Polls `files` on a background thread, and installs each new valid configuration. Never returns.

@@ -63,6 +63,42 @@ fn certificates_are_replaced_without_a_restart(binary: &Binary) -> Result<()> {
     Ok(())
 }
 
+test_with!(connected_client_of_a_removed_ca_is_reported_until_it_has_gone: kontiki, frontend_thread);
+
+/// Follows the guide's steps for rotating the CA, with a client that takes no part in them.
+fn connected_client_of_a_removed_ca_is_reported_until_it_has_gone(binary: &Binary) -> Result<()> {
+    let fixture = TlsServer::start_with_client_auth(binary)?;
+    let address = fixture.server.client();
+    let expect = |connections: u32| -> Result<()> {
+        let series = format!("kontiki_client_certificate_faults{{fault=\"untrusted\"}} {connections}\n");
+        let has_series = || http_get(address, "/metrics").is_ok_and(|text| text.contains(&series));
+        assert!(wait_until(HANG_TIMEOUT, has_series).is_some(), "the metrics lack {series}");
+        let status =
+            Command::new(&binary.path).args(["status", "--endpoints", &address.to_string()]).output()?;
+        let is_named =
+            has_phrase(&String::from_utf8_lossy(&status.stderr), "CN=root at 127.0.0.1: untrusted");
+        assert_eq!((status.status.success(), is_named), (connections == 0, connections > 0), "{status:?}");
+        Ok(())
+    };
+    let connect = |client| -> Result<HttpsConn> {
+        let config = certificates::client(&fixture.authority, Some(client), &["http/1.1"]);
+        let mut secure = HttpsConn::open(fixture.tls_address, &config)?;
+        secure.get("/version")?;
+        Ok(secure)
+    };
+    let forgotten = [connect(&fixture.client)?, connect(&fixture.client)?];
+    let successor = CertificateAuthority::new("successor");
+    let renewed = successor.issue("renewed", &[]);
+    fs::write(fixture.path("ca.crt"), fixture.authority.pem() + &successor.pem())?;
+    assert!(wait_until(HANG_TIMEOUT, || connect(&renewed).is_ok()).is_some(), "the new CA is not trusted");
+    let _renewed = connect(&renewed)?;
+    expect(0)?;
+    fs::write(fixture.path("ca.crt"), successor.pem())?;
+    expect(2)?;
+    drop(forgotten);
+    expect(0)
+}
+
 tls_test!(expired_certificate_is_reported_until_it_is_replaced: kontiki);
 
 fn expired_certificate_is_reported_until_it_is_replaced(binary: &Binary) -> Result<()> {

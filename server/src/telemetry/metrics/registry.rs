@@ -181,6 +181,8 @@ metrics! {
             "1 if this member knows of a leader, otherwise 0.";
         is_leader: OptionalGauge, "etcd_server_is_leader", "1 if this member is the leader, otherwise 0.";
         is_learner: OptionalGauge, "etcd_server_is_learner", "1 if this member is a learner, otherwise 0.";
+        learners_awaiting_promotion: OptionalGauge, "kontiki_learners_awaiting_promotion",
+            "On the leader, the number of learners that have caught up. It is 0 on the other members.";
         leader_changes: IntCounter, "etcd_server_leader_changes_seen_total",
             "Number of leader changes that this member has seen, including the first election.";
         proposals_committed: OptionalGauge, "etcd_server_proposals_committed_total",
@@ -230,6 +232,8 @@ metrics! {
         tls_reload_failing: GaugeVec(labels: &["kind"]), "kontiki_tls_reload_failing",
             "1 while the TLS files on disk for client or peer connections are unusable, so that the member uses \
              the previous ones, otherwise 0.";
+        faulty_client_connections: GaugeVec(labels: &["fault"]), "kontiki_client_certificate_faults",
+            "Number of open connections whose client certificate is now untrusted, expired or expiring.";
         terms_rejected: IntCounter, "kontiki_raft_terms_rejected_total",
             "Number of peer messages that were rejected because their term was more than 2^32 ahead.";
     }
@@ -545,6 +549,7 @@ impl Metrics {
         self.has_leader.set_flag(status.has_leader);
         self.is_leader.set_flag(status.is_leader);
         self.is_learner.set_flag(status.is_learner);
+        self.learners_awaiting_promotion.set(status.learners_awaiting_promotion().count() as f64);
         self.snapshot_installing.set_flag(status.is_installing_snapshot);
         self.proposals_committed.set(status.commit_index as f64);
         self.proposals_applied.set(status.applied_index as f64);

@@ -71,7 +71,7 @@ fn only_root_may_read_or_report() {
 fn anyone_may_read_the_health_of_this_member_and_nothing_else() {
     let output = exchange_on(&client_port(), "GET /status/health HTTP/1.1\r\nHost: a\r\n\r\n", "");
     assert!(
-        output.ends_with(r#"{"name":"","member_id":"","stuck":null,"shedding":null,"is_starting":false}"#),
+        output.ends_with(r#"{"name":"","member_id":"","stuck":null,"shedding":null,"is_starting":false,"is_leaderless":true,"is_auth_enabled":false}"#),
         "{output}"
     );
     assert_eq!(status_of(&client_port(), "GET /status/health", &["Origin: http://b\r\n"], ""), 403);
