@@ -187,6 +187,9 @@ enum Command {
     /// also 1 if an endpoint does not lead to a member of that one cluster. The command also says
     /// how many more members the cluster can lose.
     ///
+    /// With --can-stop, the exit status is 0 only if the other members keep a quorum of voters that
+    /// are connected, caught up, and neither stuck nor repairing. An alarm does not count.
+    ///
     /// With --web, the command instead serves the members' status pages to a browser on this host,
     /// until you press Ctrl-C. It prints a secret URL, which gives read-only access to those pages
     /// with the command's certificate and user. This does not work with etcd.

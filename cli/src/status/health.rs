@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use engine::error::ApiError;
 use net::pb::member_health::StuckReport;
 use net::status::{DataLoss, HealthSummary};
-use net::tls::expiry::ExpiryState;
 
 use super::advice::Advice;
 use super::survey::{MemberReport, NoStatus, RevisionFall, Survey};
@@ -66,7 +65,7 @@ pub(super) enum Impairment<'a> {
 }
 
 impl Impairment<'_> {
-    fn describe(self, name: &str) -> String {
+    pub(super) fn describe(self, name: &str) -> String {
         match self {
             Impairment::Stuck(StuckReport { description, remedy, .. }) => {
                 let [description, remedy] = [description, remedy].map(|text| printable(text.as_bytes()));
@@ -110,14 +109,14 @@ impl RevisionFall {
 /// The numbers of voters that decide how many more members the cluster can lose.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Voters {
-    total: u64,
+    pub total: u64,
     responding: u64,
     /// The voters that respond, have a leader, and are neither stuck nor repairing.
     working: u64,
 }
 
 impl Voters {
-    fn quorum(self) -> u64 {
+    pub(super) fn quorum(self) -> u64 {
         self.total / 2 + 1
     }
 
@@ -147,7 +146,7 @@ impl MemberReport {
         }
     }
 
-    fn has_leader(&self) -> bool {
+    pub(super) fn has_leader(&self) -> bool {
         self.status.as_ref().is_ok_and(|status| status.leader != 0)
     }
 
@@ -169,7 +168,7 @@ impl MemberReport {
         self.own_summary().is_some_and(|summary| summary.is_tls_reload_failing)
     }
 
-    fn describe_tls_reload(&self) -> String {
+    pub(super) fn describe_tls_reload(&self) -> String {
         let mut lines =
             vec![format!("Member {} cannot reload its TLS files, and uses the previous ones.", self.name())];
         lines.extend(self.tls_reload_errors.iter().map(|error| printable(error.as_bytes())));
@@ -286,7 +285,7 @@ impl Survey {
     }
 
     /// Describes the dispute about the cluster's founding and both ways to end it, if there is one.
-    fn dispute(&self) -> Option<String> {
+    pub(super) fn dispute(&self) -> Option<String> {
         let statuses = self.members.iter().flat_map(|report| &report.status);
         statuses.flat_map(|status| &status.errors).find_map(|text| describe_dispute(text))
     }
@@ -335,7 +334,7 @@ impl Survey {
         for report in &self.members {
             let (name, impairment) = (report.name(), self.impairment(report));
             problems.extend(impairment.map(|impairment| impairment.describe(&name)));
-            problems.extend(report.is_tls_reload_failing().then(|| report.describe_tls_reload()));
+            problems.extend(self.tls_problems(report));
             match &report.status {
                 Err(_) if report.is_of_other_founding => problems.push(format!(
                     "Member {name} runs, but belongs to another founding than its peers.\n\
@@ -372,11 +371,7 @@ impl Survey {
         }
         problems.extend(self.quota_problem());
         problems.extend(self.alarm_problems());
-        // Open connections outlive a certificate, so the cluster may work until one of them breaks.
-        let expired =
-            self.certificates.iter().filter(|file| file.expiry.is_leaf && file.state == ExpiryState::Expired);
-        problems
-            .extend(expired.map(|file| format!("{}\nNew connections that use it fail.", file.description)));
+        problems.extend(self.learner_problems());
         problems
             .extend(self.mismatches.iter().map(|(endpoint, why)| format!("The endpoint {endpoint} {why}.")));
         problems

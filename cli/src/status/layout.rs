@@ -55,6 +55,12 @@ pub(super) fn wrap(text: &str) -> String {
     text.split('\n').map(wrap_line).collect::<Vec<_>>().join("\n")
 }
 
+/// Formats `paragraphs` as the items of a list.
+pub(super) fn list(paragraphs: &[String]) -> String {
+    let item = |paragraph: &String| wrap(&format!("- {}", paragraph.replace('\n', "\n  ")));
+    paragraphs.iter().map(item).collect::<Vec<_>>().join("\n")
+}
+
 /// Wraps one line. If it is indented or is an item of a list, the further lines begin below its first word.
 fn wrap_line(line: &str) -> String {
     let unindented = line.trim_start_matches(' ');

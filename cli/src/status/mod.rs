@@ -1,12 +1,14 @@
 //! `kontiki status`: shows the state of each member, and whether the cluster is healthy.
 //!
-//! `survey` asks the members, `health` and `space` interpret their responses and choose the `advice`, and this module
-//! prints the result, which `layout` fits into 80 columns. With `--web`, `web` serves the status pages that
-//! `upstream` fetches from the members.
+//! `survey` asks the members, `health`, `space` and `risks` interpret their responses and choose the `advice`, and this
+//! module prints the result, which `layout` fits into 80 columns. With `--web`, `web` serves the status pages that
+//! `upstream` fetches from the members. `can_stop` answers `--can-stop`.
 
 mod advice;
+mod can_stop;
 mod health;
 mod layout;
+mod risks;
 mod space;
 mod survey;
 mod upstream;
@@ -14,6 +16,7 @@ mod web;
 
 use std::io;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use client::Client;
@@ -30,7 +33,7 @@ use crate::output::{Format, OutputArgs, note, print_line, printable, size};
 
 use advice::Advice;
 use health::Impairment;
-use layout::{Row, member_table, wrap};
+use layout::{Row, list, member_table, wrap};
 use survey::survey_summaries;
 pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 
@@ -38,12 +41,21 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki status
   kontiki status --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root -w json
+  kontiki status --can-stop m1 --wait 5m && systemctl restart kontiki
   kontiki status --web --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root";
 
 const LOGIN_STALLED: &str = "No member could check the password, which needs a quorum.";
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
+    /// Only check that the others keep a quorum if the member with this name or ID stops
+    #[arg(long, value_name = "NAME", conflicts_with = "web")]
+    can_stop: Option<String>,
+
+    /// Time for which --can-stop keeps trying, such as 5m
+    #[arg(long, value_name = "DURATION", requires = "can_stop", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+
     /// Serve the status page on localhost, and print its URL
     #[arg(long)]
     web: bool,
@@ -63,6 +75,14 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     let client = args.connection.client()?;
     if args.web {
         return client::block_on(web::serve(client, args.web_port));
+    }
+    if let Some(name) = &args.can_stop {
+        return client::block_on(can_stop::run(
+            &client,
+            name,
+            args.wait.unwrap_or_default(),
+            args.output.format,
+        ));
     }
     let surveyed = client::block_on(async {
         match survey_even_without_login(&client).await {
@@ -91,7 +111,8 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     let printed = match args.output.format {
         Format::Json => print_line(to_json(&survey, problems.is_empty())),
         Format::Table if problems.is_empty() => {
-            print_line(format_args!("{}\n\nThe cluster is healthy.", to_text(&survey)))
+            let proviso = if survey.warnings().is_empty() { "" } else { " See the warnings above." };
+            print_line(format_args!("{}\n\nThe cluster is healthy.{proviso}", to_text(&survey)))
         }
         Format::Table => print_line(format_args!("{}\n", to_text(&survey))),
     };
@@ -101,9 +122,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
         return Ok(ExitCode::SUCCESS);
     }
     note("The cluster is unhealthy:");
-    for problem in problems {
-        note(wrap(&format!("- {}", problem.replace('\n', "\n  "))));
-    }
+    note(list(&problems));
     survey.advice().into_iter().for_each(note);
     Ok(ExitCode::FAILURE)
 }
@@ -193,7 +212,7 @@ fn to_text(survey: &Survey) -> String {
     });
     let mut paragraphs: Vec<String> = snapshots.collect();
     paragraphs.extend(describe_certificates(survey));
-    paragraphs.extend(survey.space_warnings());
+    paragraphs.extend(survey.warnings());
     paragraphs.push(if survey.is_split() {
         "The members do not form one cluster.".into()
     } else if survey.lacks_member_list {
@@ -246,8 +265,8 @@ fn describe_snapshot(name: &str, snapshot: &SnapshotReport) -> String {
 }
 
 /// Returns the array of `etcdctl endpoint status -w json`, with more fields besides `Endpoint` and `Status`.
-/// `FailureTolerance` and `IsClusterHealthy` describe the cluster, and are the same for every member. Each endpoint that
-/// does not fit into the cluster follows with its `Error`.
+/// `FailureTolerance`, `Warnings` and `IsClusterHealthy` describe the cluster, and are the same for every member. Each
+/// endpoint that does not fit into the cluster follows with its `Error`.
 fn to_json(survey: &Survey, is_healthy: bool) -> Value {
     let element = |report: &MemberReport| {
         let certificates = survey.certificates.iter().filter(|file| file.member_id == report.member.id);
@@ -270,6 +289,8 @@ fn to_json(survey: &Survey, is_healthy: bool) -> Value {
             "IsRepairing": report.data_loss().is_some() || impairment == Some(Impairment::Repairing),
             "DataLoss": report.data_loss(),
             "IsTlsReloadFailing": report.is_tls_reload_failing(),
+            "FaultyClients": report.faulty_clients,
+            "Warnings": survey.warnings(),
             "FailureTolerance": if survey.is_split() { 0 } else { survey.voters().failure_tolerance() },
             "IsClusterHealthy": is_healthy,
         })

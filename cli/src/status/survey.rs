@@ -16,6 +16,7 @@ use engine::membership::FoundingId;
 use futures_util::future::{FutureExt, TryFutureExt, join, join_all};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse};
 use net::pb::member_health::{HealthResponse, MemberHealth};
+use net::tls::connected::FaultyClient;
 use net::tls::expiry::{CertificateExpiry, ExpiryState};
 use serde::Deserialize;
 use service::http::status::{DATA_PATH, HealthSummary, SnapshotReport, StatusReport, StoreReport};
@@ -74,6 +75,11 @@ impl Survey {
             || self.mismatches.iter().any(|(_, mismatch)| !matches!(mismatch, Mismatch::Unknown(_)))
     }
 
+    /// Returns `client` with the token of this survey, for further requests to the members.
+    pub(super) fn logged_in(&self, client: &Client) -> Client {
+        with_token(client, self.token.clone())
+    }
+
     /// Adds what etcd's API does not report. A member is left out if it is etcd. If the client may not read its status
     /// page, only the public summary is added.
     pub(super) async fn read_status_pages(&mut self, client: &Client) {
@@ -119,6 +125,12 @@ impl Survey {
         let report = &mut self.members[index];
         report.store = page.store;
         report.tls_reload_errors = page.tls_reload_errors;
+        report.faulty_clients = page.faulty_clients;
+        // A backup process whose clock is ahead cannot hide that its reports have stopped.
+        let backed_up_ms =
+            page.backup.map(|backup| backup.report.complete_until_unix_ms.min(backup.received_unix_ms));
+        report.backup_age =
+            backed_up_ms.map(|ms| Duration::from_millis(page.time_unix_ms.saturating_sub(ms)));
         let (name, now) = (report.name(), page.time_unix_ms / 1000);
         self.certificates.extend(page.certificates.into_iter().map(|expiry| MemberCertificate {
             member_id: report.member.id,
@@ -143,6 +155,10 @@ pub(crate) struct MemberReport {
     pub(crate) summary: Option<HealthSummary>,
     /// The reasons why the member cannot reload its TLS files, if the client may read them.
     pub(crate) tls_reload_errors: Vec<String>,
+    /// The connected clients whose certificates need attention, if the client may read them.
+    pub(crate) faulty_clients: Vec<FaultyClient>,
+    /// The age of the newest data in the backup, if a backup process has reported to this member.
+    pub(crate) backup_age: Option<Duration>,
     /// The status page's report on the store. It is empty unless the client may read that page.
     pub(crate) store: StoreReport,
     /// Whether the member has not given its status, and a peer has found that it belongs to another founding.
@@ -164,6 +180,8 @@ impl MemberReport {
             kontiki_version: None,
             summary: None,
             tls_reload_errors: Vec::new(),
+            faulty_clients: Vec::new(),
+            backup_age: None,
             store: StoreReport::default(),
             is_of_other_founding: false,
         }
@@ -297,10 +315,7 @@ async fn survey_once(client: &Client) -> Result<Survey, CommandError> {
     }
     put_reference_first(&mut contacts)?;
     // A token is valid on all members, including learners and members without a leader, which issue none.
-    let token = contacts[0].token.clone();
-    // A login that returns no token shows that authentication is disabled, so no member needs the password.
-    let credentials = client.credentials.clone().filter(|_| token.is_some());
-    let client = Client { token, credentials, ..client.clone() };
+    let client = with_token(client, contacts[0].token.clone());
     // The members that run are asked again, because they may only have been unable to check the password.
     let running = failures.extract_if(.., |failure| failure.is_from_server() || failure.refusal.is_some());
     let running: Vec<_> = running.map(|failure| failure.endpoint).collect();
@@ -318,6 +333,13 @@ async fn survey_once(client: &Client) -> Result<Survey, CommandError> {
     let mismatches = find_mismatches(&contacts, &failures, &members);
     let fall = find_fall(&contacts);
     Ok(Survey { members, mismatches, fall, http_endpoints, token: client.token, ..Survey::default() })
+}
+
+/// Returns `client` with the `token` that its login has produced.
+fn with_token(client: &Client, token: Option<AuthToken>) -> Client {
+    // A login that returns no token shows that authentication is disabled, so no member needs the password.
+    let credentials = client.credentials.clone().filter(|_| token.is_some());
+    Client { token, credentials, ..client.clone() }
 }
 
 /// Describes the members at the endpoints of `client` by their public summaries. This is all that can be learned if

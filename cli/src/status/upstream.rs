@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use client::{Client, Credentials, Endpoint, HttpResponse};
@@ -14,9 +15,16 @@ use net::pb::etcdserverpb::Member;
 use serde::Deserialize;
 use serde_json::json;
 use service::http::status::{DATA_PATH, LOGIN_PATH};
+use tokio::time::timeout;
 
-use crate::cluster::{CommandError, RequestError, advertised_endpoints, http_failure, member_status};
+use crate::cluster::{
+    CommandError, RequestError, advertised_endpoints, http_failure, member_status, own_health,
+};
 use crate::output::printable;
+
+/// The time for which a request waits for the given endpoints that have never responded. It must leave most of the page's
+/// own time limit to the member that the request is for.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a member has not provided a resource.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +36,8 @@ pub(super) enum UpstreamError {
     OnlyGrpc(Endpoint, client::Error),
     #[error("this member has no client URL that the command can use; add one to --endpoints")]
     NoEndpoint,
+    #[error("{0} leads to another member from here; add a URL that leads to this one to --endpoints")]
+    OtherMember(Endpoint),
     #[error(
         "{0}: the status page needs the root role; give such a user with --user, or with --cert and --key"
     )]
@@ -47,6 +57,18 @@ pub(super) enum UpstreamError {
 }
 
 impl UpstreamError {
+    /// Returns the word from which the page chooses its headline.
+    pub(super) fn cause(&self) -> &'static str {
+        match self {
+            UpstreamError::Request(_) => "unreachable",
+            UpstreamError::OnlyGrpc(..) | UpstreamError::NoEndpoint | UpstreamError::OtherMember(_) => {
+                "address"
+            }
+            UpstreamError::NotRoot(_) | UpstreamError::Login(..) => "denied",
+            UpstreamError::LoginStalled(..) | UpstreamError::NoReport(..) => "unable",
+        }
+    }
+
     /// Returns the error for a login that `endpoint` has rejected with the response `body`.
     fn from_rejected_login(endpoint: &Endpoint, body: &[u8]) -> UpstreamError {
         #[derive(Deserialize)]
@@ -90,6 +112,8 @@ struct Directory {
 struct DirectoryEntry {
     id: String,
     client_urls: Vec<String>,
+    #[serde(default)]
+    http_url: Option<String>,
 }
 
 /// The members of a cluster, which are identified by their hexadecimal IDs.
@@ -98,7 +122,7 @@ pub(super) struct Upstream {
     token: RefCell<Option<String>>,
     /// The given endpoints that have responded. They are preferred, because an advertised URL may not work
     /// from this host.
-    given: HashMap<u64, Endpoint>,
+    given: RefCell<HashMap<u64, Endpoint>>,
     /// The advertised endpoints in the latest report.
     advertised: RefCell<HashMap<u64, Vec<Endpoint>>>,
 }
@@ -111,11 +135,11 @@ pub(super) fn parse_id(text: &str) -> Option<u64> {
 impl Upstream {
     pub(super) fn new(client: Client) -> Upstream {
         let token = RefCell::new(client.token.clone().map(|token| token.0));
-        Upstream { client, token, given: HashMap::new(), advertised: RefCell::default() }
+        Upstream { client, token, given: RefCell::default(), advertised: RefCell::default() }
     }
 
     /// Asks all given endpoints for a report, and returns the ID of the first member that provides one.
-    pub(super) async fn discover(&mut self) -> Result<u64, CommandError> {
+    pub(super) async fn discover(&self) -> Result<u64, CommandError> {
         let identify = async |endpoint: &Endpoint| {
             let response = self.get_from(endpoint, DATA_PATH).await?;
             let id = self.read_directory(&response);
@@ -126,36 +150,65 @@ impl Upstream {
         };
         let results: Vec<Result<_, UpstreamError>> =
             join_all(self.client.endpoints.iter().map(identify)).await;
-        self.given.extend(results.iter().flatten().cloned());
+        self.given.borrow_mut().extend(results.iter().flatten().cloned());
         let first = results.iter().flatten().next().map(|(id, _)| *id);
         let reasons = results.iter().filter_map(|result| result.as_ref().err());
         first.ok_or_else(|| CommandError::NoStatusPage(reasons.map(ToString::to_string).collect()))
     }
 
-    /// Sends `GET path` to the member `id`, at the first of its endpoints that works.
+    /// Sends `GET path` to the member `id`, at the first of its endpoints that works. The error is that of the first.
     pub(super) async fn get(&self, id: u64, path: &str) -> Result<HttpResponse, UpstreamError> {
-        let endpoints = match self.given.get(&id) {
-            Some(endpoint) => vec![endpoint.clone()],
-            None => self.advertised.borrow().get(&id).cloned().unwrap_or_default(),
-        };
-        let mut result = Err(UpstreamError::NoEndpoint);
-        for endpoint in &endpoints {
-            result = self.get_from(endpoint, path).await;
-            if let Ok(response) = &result {
-                self.read_directory(response);
-                break;
-            }
+        if let Some(endpoint) = self.find_given(id).await {
+            return self
+                .get_from(&endpoint, path)
+                .await
+                .inspect(|response| _ = self.read_directory(response));
         }
-        result
+        let endpoints = self.advertised.borrow().get(&id).cloned().unwrap_or_default();
+        let mut first_error = None;
+        for endpoint in endpoints {
+            let error = match self.get_from(&endpoint, path).await {
+                Ok(response) if self.read_directory(&response).is_none_or(|found| found == id) => {
+                    return Ok(response);
+                }
+                Ok(_) => UpstreamError::OtherMember(endpoint),
+                Err(error) => error,
+            };
+            first_error.get_or_insert(error);
+        }
+        Err(first_error.unwrap_or(UpstreamError::NoEndpoint))
+    }
+
+    /// Returns the given endpoint of the member `id`. If none is known, those that have never responded are asked again,
+    /// because the member may have been down.
+    async fn find_given(&self, id: u64) -> Option<Endpoint> {
+        if let Some(known) = self.given.borrow().get(&id) {
+            return Some(known.clone());
+        }
+        let is_unknown = |endpoint: &&Endpoint| !self.given.borrow().values().any(|known| known == *endpoint);
+        let identify = async |endpoint: &Endpoint| {
+            let summary = timeout(IDENTIFY_TIMEOUT, own_health(&self.client, endpoint)).await.ok()??;
+            Some((parse_id(&summary.member_id)?, endpoint.clone()))
+        };
+        let found = join_all(self.client.endpoints.iter().filter(is_unknown).map(identify)).await;
+        let mut given = self.given.borrow_mut();
+        for (id, endpoint) in found.into_iter().flatten() {
+            given.entry(id).or_insert(endpoint);
+        }
+        given.get(&id).cloned()
     }
 
     /// If `response` is a report, remembers the endpoints in it and returns the ID of its member.
     fn read_directory(&self, response: &HttpResponse) -> Option<u64> {
         let directory: Directory = serde_json::from_slice(&response.body).ok()?;
-        let members = directory.members.into_iter().filter_map(|DirectoryEntry { id, client_urls }| {
-            let member = Member { client_ur_ls: client_urls, ..Member::default() };
-            Some((parse_id(&id)?, advertised_endpoints(&self.client, &member).ok()?))
-        });
+        let members =
+            directory.members.into_iter().filter_map(|DirectoryEntry { id, mut client_urls, http_url }| {
+                if let Some(url) = http_url.filter(|url| !client_urls.contains(url)) {
+                    client_urls.insert(0, url);
+                }
+                let member = Member { client_ur_ls: client_urls, ..Member::default() };
+                Some((parse_id(&id)?, advertised_endpoints(&self.client, &member).ok()?))
+            });
         self.advertised.replace(members.collect());
         parse_id(&directory.member_id)
     }
@@ -191,7 +244,9 @@ impl Upstream {
             issued.map(|issued| issued.token).map_err(rejected)
         };
         let mut result = log_in_at(first).await;
-        for endpoint in self.given.values().filter(|endpoint| *endpoint != first) {
+        let others: Vec<_> =
+            self.given.borrow().values().filter(|endpoint| *endpoint != first).cloned().collect();
+        for endpoint in &others {
             if result.is_err() {
                 result = log_in_at(endpoint).await.or(result);
             }
@@ -226,8 +281,6 @@ impl Upstream {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn endpoint() -> Endpoint {

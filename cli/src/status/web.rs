@@ -41,6 +41,10 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The headers of a member's response that the browser receives.
 const FORWARDED_HEADERS: [&str; 3] = ["content-type", "content-security-policy", "referrer-policy"];
 
+/// The header that marks a response as the proxy's own, so that the page does not blame the member or the user for it. Its
+/// value is `rejected`, or the cause of a member's failure.
+const FAILURE_HEADER: &str = "kontiki-proxy-failure";
+
 /// The status and the text of a response that the proxy produces itself.
 type Rejection = (StatusCode, &'static str);
 
@@ -49,7 +53,7 @@ pub(super) async fn serve(client: Client, port: u16) -> Result<ExitCode, Command
     let cannot_listen = |error| CommandError::Listen(port, error);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(cannot_listen)?;
     let address = listener.local_addr().map_err(cannot_listen)?;
-    let mut upstream = Upstream::new(client);
+    let upstream = Upstream::new(client);
     let first = upstream.discover().await?;
     let secret = new_secret();
     note("Open this URL in a browser on this host, and keep it secret. Press Ctrl-C to stop.");
@@ -88,11 +92,11 @@ async fn respond(
     upstream: &Upstream,
 ) -> Response<Full<Bytes>> {
     let mut response = match admit(&request, secret) {
-        Err((status, text)) => text_response(status, text),
+        Err((status, text)) => text_response(status, "rejected", text),
         Ok((member, path)) => match upstream.get(member, path).await {
             Ok(response) => forward(response),
             // This includes denied access. With status 401 or 403, the page would ask for a password.
-            Err(error) => text_response(StatusCode::BAD_GATEWAY, &error.to_string()),
+            Err(error) => text_response(StatusCode::BAD_GATEWAY, error.cause(), &error.to_string()),
         },
     };
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
@@ -153,9 +157,10 @@ fn forward(from: HttpResponse) -> Response<Full<Bytes>> {
     response
 }
 
-fn text_response(status: StatusCode, text: &str) -> Response<Full<Bytes>> {
+fn text_response(status: StatusCode, cause: &'static str, text: &str) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::from(format!("{text}\n")));
     *response.status_mut() = status;
+    response.headers_mut().insert(FAILURE_HEADER, HeaderValue::from_static(cause));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }

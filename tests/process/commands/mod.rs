@@ -34,6 +34,7 @@ macro_rules! test_against_each_server {
 }
 
 mod bench;
+mod can_stop;
 mod compaction;
 mod keys;
 mod lost_data;
