@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
@@ -33,6 +34,9 @@ const FLAGS: [&str; 14] = [
 
 /// The start of the line in which Chromium prints the URL of its WebSocket.
 const LISTENING: &str = "DevTools listening on ws://";
+
+/// The time between two looks at the page.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running browser. Dropping it ends the browser and deletes its profile.
 pub(super) struct Browser {
@@ -120,11 +124,21 @@ impl Browser {
     /// Waits until the page shows all of `texts` at once.
     pub(super) fn wait_for(&mut self, texts: &[&str]) -> Result<()> {
         let found = wait_until(2 * HANG_TIMEOUT, || {
-            std::thread::sleep(std::time::Duration::from_millis(200));
+            std::thread::sleep(POLL_INTERVAL);
             let shown = self.text();
             texts.iter().all(|text| shown.contains(text))
         });
         assert!(found.is_some(), "the page does not show {texts:?}:\n{}\n{:?}", self.text(), self.errors);
+        Ok(())
+    }
+
+    /// Waits until `script` evaluates to true.
+    pub(super) fn wait_until(&mut self, script: &str) -> Result<()> {
+        let found = wait_until(2 * HANG_TIMEOUT, || {
+            std::thread::sleep(POLL_INTERVAL);
+            self.evaluate(script).is_ok_and(|value| value == true)
+        });
+        assert!(found.is_some(), "{script} never holds:\n{}\n{:?}", self.text(), self.errors);
         Ok(())
     }
 

@@ -1,7 +1,9 @@
-//! Checks the status endpoints and `kontiki debug bundle`. [`page`] checks the status page in a browser.
+//! Checks the status endpoints and `kontiki debug bundle`. The `page` modules check the status page in a browser.
 
 mod browser;
 mod page;
+mod page_access;
+mod page_banners;
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};

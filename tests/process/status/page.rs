@@ -27,8 +27,8 @@ use crate::subject;
 /// The time that the charts of a newly opened page cover.
 const CHART_SPAN: Duration = Duration::from_secs(30);
 
-const DESKTOP_WIDTH: u32 = 1280;
-const PHONE_WIDTH: u32 = 390;
+pub(super) const DESKTOP_WIDTH: u32 = 1280;
+pub(super) const PHONE_WIDTH: u32 = 390;
 
 /// A prefix that would change the page if it were treated as markup.
 const MARKUP: &str = "/<img src=x id=injected>/";
@@ -47,20 +47,13 @@ const CLIENTS: [(&str, &str, u32, u32); 4] = [
 #[ignore = "needs Chromium"]
 fn page_shows_each_state_of_a_cluster() -> Result<()> {
     let binary = subject::kontiki()?.with_flags(&["--bcrypt-cost=4", "--kontiki-scrub-interval=20s"]);
-    let (dir, data) = (scratch_root().join("status-page"), Scratch::new("status-page")?);
-    std::fs::create_dir_all(&dir)?;
+    let data = Scratch::new("status-page")?;
     let mut browser = Browser::start()?;
     let mut cluster = Cluster::start(&binary, Network::Loopback, data.path(), 3)?;
     let leader = cluster.wait_leader()?;
     let (addresses, [follower, lost]) = (cluster.clients(), [(leader + 1) % 3, (leader + 2) % 3]);
     let names: Vec<String> = cluster.members().iter().map(|member| member.name.clone()).collect();
     let (address, unreachable) = (addresses[leader], format!("{} is unreachable.", names[lost]));
-    let shoot = |browser: &mut Browser, name: &str, width, scheme| -> Result<()> {
-        browser.set_screen(width, scheme)?;
-        browser.screenshot(&dir.join(format!("{name}.png")))?;
-        assert_no_secret("the page", &browser.text());
-        Ok(())
-    };
 
     under_load(address, || {
         browser.set_screen(DESKTOP_WIDTH, "light")?;
@@ -76,9 +69,9 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
             "/registry/pods/",
             "scheduler",
         ])?;
-        shoot(&mut browser, "healthy", DESKTOP_WIDTH, "light")?;
-        shoot(&mut browser, "healthy-dark", DESKTOP_WIDTH, "dark")?;
-        shoot(&mut browser, "healthy-phone", PHONE_WIDTH, "light")?;
+        screenshot(&mut browser, "healthy", DESKTOP_WIDTH, "light")?;
+        screenshot(&mut browser, "healthy-dark", DESKTOP_WIDTH, "dark")?;
+        screenshot(&mut browser, "healthy-phone", PHONE_WIDTH, "light")?;
 
         cluster.pause(lost, true)?;
         browser.wait_for(&[&format!("{} is inactive.", names[lost])])?;
@@ -89,14 +82,14 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
         assert!(browser.evaluate("document.getElementById('injected')")?.is_null(), "a key became markup");
         expect_ok(Client::open(address)?.put("/a\u{202e}b/key".as_bytes(), &[0; 1 << 20]))?;
         browser.wait_for(&[r"/a\u{202e}b/"])?;
-        shoot(&mut browser, "member-down", DESKTOP_WIDTH, "light")
+        screenshot(&mut browser, "member-down", DESKTOP_WIDTH, "light")
     })?;
 
     let member_id = cluster.status(leader).and_then(|status| status.header).unwrap_or_default().member_id;
     let (action, alarm) = (pb::alarm_request::AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());
     expect_ok(Client::open(address)?.alarm(&pb::AlarmRequest { action, member_id, alarm }))?;
     browser.wait_for(&[&format!("NOSPACE alarm on {}.", names[leader])])?;
-    shoot(&mut browser, "alarm-phone", PHONE_WIDTH, "dark")?;
+    screenshot(&mut browser, "alarm-phone", PHONE_WIDTH, "dark")?;
     cluster.clear_alarms()?;
 
     // Another origin can neither read the report nor replace the backup report.
@@ -119,13 +112,13 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
     browser.wait_for(&[&unreachable, &format!("the status page of {}", names[leader])])?;
     let link = browser.evaluate("document.querySelector('#lag-note a').href")?;
     assert_eq!(link, format!("http://{address}/status"), "the link to the leader is wrong");
-    shoot(&mut browser, "follower", DESKTOP_WIDTH, "light")?;
+    screenshot(&mut browser, "follower", DESKTOP_WIDTH, "light")?;
 
     enable_auth(address)?;
     browser.wait_for(&["Sign in"])?;
     assert!(!browser.text().contains(&names[leader]), "the login form shows data");
     sign_in(&mut browser, "root", "wrong", "the password is wrong")?;
-    shoot(&mut browser, "login", DESKTOP_WIDTH, "light")?;
+    screenshot(&mut browser, "login", DESKTOP_WIDTH, "light")?;
     sign_in(&mut browser, "ann", SECRET, "does not have the root role")?;
     sign_in(&mut browser, "root", SECRET, "Sign out")?;
     // Setting a password invalidates the user's tokens, which the page cannot tell from their expiry.
@@ -136,10 +129,10 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
 
     cluster.kill(leader)?;
     browser.wait_for(&["No leader.", "1 of 3 voting members", "Start the members that are stopped"])?;
-    shoot(&mut browser, "no-quorum", DESKTOP_WIDTH, "dark")?;
+    screenshot(&mut browser, "no-quorum", DESKTOP_WIDTH, "dark")?;
     cluster.kill(follower)?;
     browser.wait_for(&[&format!("{} is not answering.", names[follower])])?;
-    shoot(&mut browser, "not-answering", DESKTOP_WIDTH, "light")?;
+    screenshot(&mut browser, "not-answering", DESKTOP_WIDTH, "light")?;
     assert!(browser.errors.is_empty(), "the page had errors: {:?}", browser.errors);
     Ok(())
 }
@@ -178,6 +171,16 @@ fn page_shows_another_founding_and_lost_data() -> Result<()> {
     browser.open(&format!("http://{}/status", addresses[1]))?;
     browser.wait_for(&["m1 has lost its WAL or all its data."])?;
     assert!(browser.errors.is_empty(), "the page had errors: {:?}", browser.errors);
+    Ok(())
+}
+
+/// Saves a picture of the page as `name`, in a window of this `width` and color `scheme`.
+pub(super) fn screenshot(browser: &mut Browser, name: &str, width: u32, scheme: &str) -> Result<()> {
+    let dir = scratch_root().join("status-page");
+    std::fs::create_dir_all(&dir)?;
+    browser.set_screen(width, scheme)?;
+    browser.screenshot(&dir.join(format!("{name}.png")))?;
+    assert_no_secret("the page", &browser.text());
     Ok(())
 }
 

@@ -7,7 +7,7 @@ export const CHART_SPAN_MS_MAX = 300_000;
 const CHART_SPAN_MS_MIN = 30_000;
 /** The share of the quota from which the page warns. */
 const QUOTA_WARNING_RATIO = 0.8;
-/** The replication lag from which the page warns. */
+/** The replication lag from which the page warns. `kontiki status` has the same number. */
 const LAG_WARNING_ENTRIES = 10_000;
 /** The age of the backup from which the page warns. */
 const BACKUP_WARNING_MS = 60_000;
@@ -21,8 +21,14 @@ const CORRUPT_ADVICE = 'The data of this member differs from that of the others.
 
 const RECOVER = 'Run "kontiki recover --help", and follow "Restore the cluster" in the disaster recovery guide.';
 
-const NO_LEADER_ADVICE = 'Start the members that are stopped, and check the network between them. If no leader is '
+export const NO_LEADER_ADVICE = 'Start the members that are stopped, and check the network between them. If no leader is '
   + 'elected, run "kontiki status" with all members in --endpoints.';
+
+/** The end of a sentence about a client's certificate, by the name of its fault. */
+const CERTIFICATE_FAULTS = { untrusted: 'is no longer trusted', expired: 'has expired', expiring: 'expires soon' };
+
+/** Whether `kontiki status --web` serves this page. It serves the pages of all members side by side. */
+export const IS_BEHIND_PROXY = /\/member\/[0-9a-f]+\/status$/.test(location.pathname);
 
 const $ = selector => document.querySelector(selector);
 
@@ -35,7 +41,8 @@ function backupAgeMs({ backup, time_unix_ms }) {
 }
 
 function roleOf(report, member) {
-  if (member.id === report.raft.leader_id) return 'Leader';
+  // A member names its last leader for a while after that has gone, and a learner does so until there is a new one.
+  if (member.id === report.raft.leader_id && member.is_connected) return 'Leader';
   if (member.is_learner) return 'Learner';
   return member.is_connected && report.raft.leader_id ? 'Follower' : 'Voter';
 }
@@ -99,6 +106,38 @@ function quotaFindings(report) {
   return quotaRatio(report) >= QUOTA_WARNING_RATIO ? [['warning', `${quotaUsed}.`, store.advice ?? '']] : [];
 }
 
+/** Returns the lines of the banner about what does no harm yet, but will at the next restart or failure. */
+function riskFindings(report) {
+  const { raft, members } = report;
+  const found = report.faulty_clients.map(({ fault, subject, address }) => {
+    const headline = `The certificate of the client ${subject} at ${address ?? 'a Unix socket'} ${CERTIFICATE_FAULTS[fault]}.`;
+    return fault === 'expiring' ? ['warning', headline, 'Renew it, and restart the client.'] : ['critical', headline,
+      'The client may be unable to connect again. Before you restart a member, give the client a valid certificate and '
+      + 'the current CA, and restart it.'];
+  });
+  // Only the leader knows whether a learner has caught up.
+  const isFollower = raft.leader_id && raft.leader_id !== report.member_id;
+  const learners = members.filter(member => isFollower ? member.is_learner && member.is_connected : member.awaits_promotion);
+  for (const { id, name, awaits_promotion } of learners) {
+    const hasNamesake = name !== 'default' && members.some(other => other.name === name && other.id !== id);
+    const advice = hasNamesake
+      ? 'Another member has the same name. Read the log of the learner, which says whether it waits to replace that one.'
+      : `Unless it is still joining, promote it with "etcdctl member promote ${id}".`;
+    const progress = awaits_promotion ? 'has caught up, but ' : '';
+    found.push(['warning', `${nameOf(report, id)} ${progress}is a learner and has no vote.`, advice]);
+  }
+  const known = members.filter(member => member.is_connected && member.quota_bytes !== null);
+  if (known.some(member => member.quota_bytes !== known[0].quota_bytes)) {
+    const quotas = known.map(({ id, quota_bytes }) => `${nameOf(report, id)} has ${quota_bytes ? bytes(quota_bytes) : 'none'}`);
+    found.push(['warning', `The quotas differ: ${quotas.sort().join(', ')}.`,
+      'The smallest one limits the cluster, so give every member the same --quota-backend-bytes.']);
+  }
+  if (report.backup && backupAgeMs(report) >= BACKUP_WARNING_MS) {
+    found.push(['warning', `The backup is ${duration(backupAgeMs(report))} old.`, 'Check the backup process.']);
+  }
+  return found;
+}
+
 /** Returns the lines of the banner as [style, headline, detail], with the most serious first. */
 export function findings(report) {
   const { raft, members, name } = report;
@@ -141,9 +180,8 @@ export function findings(report) {
       found.push(['warning', `${nameOf(report, id)} is behind.`, `It lacks ${number(lag_entries)} committed entries.`]);
     }
   }
-  if (report.backup && backupAgeMs(report) >= BACKUP_WARNING_MS) {
-    found.push(['warning', `The backup is ${duration(backupAgeMs(report))} old.`, 'Check the backup process.']);
-  }
+  found.push(...riskFindings(report));
+  found.sort(([a], [b]) => Number(b === 'critical') - Number(a === 'critical'));
   const connected = members.length === 1 ? 'This is the only member' : `All ${members.length} members are connected`;
   return found.length ? found : [['good', 'Healthy.', `${connected}, and no alarm is active.`]];
 }
@@ -164,6 +202,12 @@ export function showReport(history) {
   showMembers(report);
   showCharts(history);
   showUsage(history);
+}
+
+/** Removes the claims about leadership from the page of a member that has stopped reporting. Its last `report` stays. */
+export function showOutdated(report) {
+  $('#role').hidden = true;
+  showMembers({ ...report, raft: { ...report.raft, leader_id: null } });
 }
 
 function showTile(id, figure, notes, style = '') {
@@ -213,14 +257,10 @@ function showTiles(report, previous) {
   }
 }
 
-/** Returns a link to the status page of `member`, or only `text` if the member has no HTTP URL. */
+/** Returns a link to the status page of `member`, or only `text` if its URL is unknown. */
 function pageLink(member, text) {
-  // `kontiki status --web` serves the pages of all members side by side.
-  if (/\/member\/[0-9a-f]+\/status$/.test(location.pathname)) {
-    return Object.assign(element('a', '', text), { href: `../${member.id}/status` });
-  }
-  const url = member.client_urls.find(url => /^https?:\/\//.test(url));
-  return url ? Object.assign(element('a', '', text), { href: `${url}/status` }) : text;
+  const href = IS_BEHIND_PROXY ? `../${member.id}/status` : member.http_url && `${member.http_url}/status`;
+  return href ? Object.assign(element('a', '', text), { href }) : text;
 }
 
 function showMembers(report) {

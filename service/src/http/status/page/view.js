@@ -3,6 +3,9 @@
 /** Matches the characters that hide or reorder text. The commands and the log escape the same ones. */
 const UNPRINTABLE = /(?![\ufe0e\ufe0f])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
 
+/** The number of characters up to which a word is kept on one line. */
+const WORD_LENGTH_MAX = 32;
+
 /** Replaces control characters and invisible characters with escapes such as `\u{202e}`. */
 export function printable(text) {
   return text.replace(UNPRINTABLE, character => `\\u{${character.codePointAt(0).toString(16)}}`);
@@ -15,13 +18,25 @@ export function element(tag, className, ...children) {
   return node;
 }
 
-/** Replaces the children of `parent` if they differ, so that a refresh does not disturb a selection or a click. */
+/**
+ * Makes the children of `parent` equal to `children`. It changes the existing nodes where it can, so that a refresh does
+ * not disturb the keyboard's focus, a selection or a click.
+ */
 export function update(parent, ...children) {
-  const next = element('div', '', ...children).childNodes;
-  const current = parent.childNodes;
-  if (next.length !== current.length || [...next].some((node, at) => !node.isEqualNode(current[at]))) {
-    parent.replaceChildren(...next);
-  }
+  const next = [...element('div', '', ...children).childNodes];
+  [...parent.childNodes].slice(next.length).forEach(surplus => surplus.remove());
+  next.forEach((node, at) => {
+    const current = parent.childNodes[at];
+    if (!current) {
+      parent.append(node);
+    } else if (current.isEqualNode(node)) {
+      // Nothing has changed.
+    } else if (current.cloneNode().isEqualNode(node.cloneNode())) {
+      update(current, ...node.childNodes);
+    } else {
+      current.replaceWith(node);
+    }
+  });
 }
 
 /** Rounds to three significant digits, but keeps all digits before the decimal point. */
@@ -52,11 +67,12 @@ export function phrases(...parts) {
 
 /**
  * Returns `text` as children of an element. A line can break at a space or between the parts of a path. A name such as
- * `kube-apiserver` or `grpc-go/1.72.1` stays whole, unless it alone is longer than the line.
+ * `kube-apiserver` or `grpc-go/1.72.1` stays whole, unless it may be longer than a line on a phone.
  */
 export function words(text) {
   const pieces = text.split(/(\s)|(?<=\/)(?![/\d])/).filter(Boolean);
-  return pieces.map(piece => /\s/.test(piece) ? piece : element('span', 'word', piece));
+  const word = piece => element('span', piece.length > WORD_LENGTH_MAX ? 'long-word' : 'word', piece);
+  return pieces.map(piece => /\s/.test(piece) ? piece : word(piece));
 }
 
 /** Formats a span of milliseconds in its largest sensible unit. */
