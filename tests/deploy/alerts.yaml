@@ -303,6 +303,70 @@ tests:
               runbook: docs/guides/security.md#renew-certificates
       - {alertname: KontikiTlsReloadFailing, eval_time: 8m}
 
+  - name: a learner that is not promoted is reported, also across a change of the leader
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_learners_awaiting_promotion{job="kontiki", instance="a"}', values: 1x2 0x9}
+      - {series: 'kontiki_learners_awaiting_promotion{job="kontiki", instance="b"}', values: 0x2 1x4 0x4}
+    alert_rule_test:
+      - {alertname: KontikiLearnerNotPromoted, eval_time: 4m}
+      - alertname: KontikiLearnerNotPromoted
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: warning}
+            exp_annotations:
+              summary: A learner of kontiki has caught up, but has no vote. Run kontiki status to see which.
+              runbook: docs/guides/troubleshooting.md#a-learner-is-not-promoted
+      - {alertname: KontikiLearnerNotPromoted, eval_time: 9m}
+
+  - name: another quota is reported after a rolling restart could have ended, and so is a missing one
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kontiki", instance="a"}', values: 1x120}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kontiki", instance="b"}', values: 2x120}
+      - {series: 'etcd_server_quota_backend_bytes{job="kontiki", instance="a"}', values: 200x120}
+      - {series: 'etcd_server_quota_backend_bytes{job="kontiki", instance="b"}', values: 100x39 200x39 stale}
+    alert_rule_test:
+      - {alertname: KontikiQuotasDiffer, eval_time: 20m}
+      - alertname: KontikiQuotasDiffer
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: warning}
+            exp_annotations:
+              summary: The members of kontiki have different quotas. The smallest one limits the cluster.
+              runbook: docs/guides/full-disk.md#free-space-in-the-database
+      - {alertname: KontikiQuotasDiffer, eval_time: 75m}
+      - alertname: KontikiQuotasDiffer
+        eval_time: 115m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: warning}
+            exp_annotations:
+              summary: The members of kontiki have different quotas. The smallest one limits the cluster.
+              runbook: docs/guides/full-disk.md#free-space-in-the-database
+
+  - name: the certificate of a connected client is reported before and after it has expired
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_client_certificate_faults{job="kontiki", instance="a", fault="expiring"}', values: 2x9 0x9}
+      - {series: 'kontiki_client_certificate_faults{job="kontiki", instance="a", fault="expired"}', values: 0x9 2x9}
+      - {series: 'kontiki_client_certificate_faults{job="kontiki", instance="b", fault="untrusted"}', values: 0x19}
+    alert_rule_test:
+      - {alertname: KontikiClientCertificateRejected, eval_time: 8m}
+      - alertname: KontikiClientCertificateExpiring
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: warning}
+            exp_annotations:
+              summary: The certificate of a client of kontiki expires soon. Run kontiki status to see which.
+              runbook: docs/guides/security.md#find-clients-with-old-certificates
+      - alertname: KontikiClientCertificateRejected
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: kontiki, severity: critical}
+            exp_annotations:
+              summary: Clients of kontiki may be unable to connect again. Run kontiki status before any restart.
+              runbook: docs/guides/security.md#find-clients-with-old-certificates
+
   - name: a scrub that has never completed is reported
     interval: 1m
     input_series:

@@ -60,6 +60,15 @@ groups:
           summary: "{{ $labels.job }} serves a lower revision than before, so it has been emptied or set back."
           runbook: docs/guides/troubleshooting.md#the-revision-has-fallen
 
+      # The leader reports the learners, so this rule also finds one that is not among Prometheus's targets yet.
+      - alert: KontikiLearnerNotPromoted
+        expr: max by (job) (kontiki_learners_awaiting_promotion{job="kontiki"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A learner of {{ $labels.job }} has caught up, but has no vote. Run kontiki status to see which."
+          runbook: docs/guides/troubleshooting.md#a-learner-is-not-promoted
+
       - alert: KontikiFrequentLeaderChanges
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job="kontiki"}[15m])) > 5
         for: 5m
@@ -82,6 +91,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."
+          runbook: docs/guides/full-disk.md#free-space-in-the-database
+
+      # A member without a quota omits the metric, and counts as 0 here.
+      - alert: KontikiQuotasDiffer
+        expr: >-
+          count by (job) (count_values by (job) ("bytes", etcd_server_quota_backend_bytes{job="kontiki"}
+          or 0 * etcd_mvcc_db_total_size_in_bytes{job="kontiki"})) > 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The members of {{ $labels.job }} have different quotas. The smallest one limits the cluster."
           runbook: docs/guides/full-disk.md#free-space-in-the-database
 
       # Each compaction admits a client that rewrites keys in a loop for a while. The window spans those pauses.
@@ -121,6 +141,22 @@ groups:
         annotations:
           summary: "A certificate in {{ $labels.file }} on {{ $labels.instance }} expires soon or has expired."
           runbook: docs/guides/security.md#renew-certificates
+
+      - alert: KontikiClientCertificateRejected
+        expr: sum by (job) (kontiki_client_certificate_faults{job="kontiki", fault!="expiring"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients of {{ $labels.job }} may be unable to connect again. Run kontiki status before any restart."
+          runbook: docs/guides/security.md#find-clients-with-old-certificates
+
+      - alert: KontikiClientCertificateExpiring
+        expr: sum by (job) (kontiki_client_certificate_faults{job="kontiki", fault="expiring"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of a client of {{ $labels.job }} expires soon. Run kontiki status to see which."
+          runbook: docs/guides/security.md#find-clients-with-old-certificates
 
       - alert: KontikiTlsReloadFailing
         expr: kontiki_tls_reload_failing{job="kontiki"} == 1
