@@ -26,7 +26,7 @@ pub struct RunKind {
 }
 
 /// All kinds of run. Together, the seeds of one day take about ten minutes of CPU time.
-pub const KINDS: [RunKind; 16] = [
+pub const KINDS: [RunKind; 17] = [
     RunKind { option: "seed", count: 300, run: |seed| seeds::run(seed).map(drop) },
     RunKind { option: "cluster", count: 100, run: |seed| cluster::run_untraced(seed).map(drop) },
     RunKind { option: "disk-faults", count: 100, run: |seed| cluster::run_with_disk_faults(seed).map(drop) },
