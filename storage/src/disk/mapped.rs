@@ -84,6 +84,7 @@ const PAGEMAP_IN_MEMORY: u64 = (1 << 63) | (1 << 62);
 ///
 /// This does no disk I/O, and makes one system call. It returns `true` if the kernel cannot tell, as without `/proc`.
 pub fn is_in_memory(bytes: &[u8]) -> bool {
+    #[expect(clippy::disallowed_methods, reason = "this file is in memory, and is opened once")]
     static PAGEMAP: LazyLock<Option<File>> = LazyLock::new(|| File::open(PAGEMAP_PATH).ok());
     if cfg!(miri) {
         return true;
