@@ -3,6 +3,8 @@
 //! The index provides the count at the current revision in O(log n). The count at an older revision is
 //! derived from it by subtracting the keys created since and adding the keys deleted since. Kubernetes needs
 //! this for every page of a list after the first, because those pages are read at the revision of the first.
+//! If many keys have changed, the count of a page is derived from that of an
+//! [earlier page](crate::mvcc::recent_counts) instead.
 
 use std::ops::RangeInclusive;
 
@@ -10,15 +12,17 @@ use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
 use crate::mvcc::CacheMiss;
+use crate::mvcc::existence::Existence;
+use crate::mvcc::scan::KeyScan;
 use crate::mvcc::view::{ReadPoint, View};
-use crate::request::KeyRange;
+use crate::request::{Filter, KeyRange};
 use crate::types::Seq;
 
 /// The number of keys that a scan counts in the time that it takes to look up one record, apart from its bytes.
 const KEYS_PER_RECORD: u32 = 4;
 
 /// The progress of counting the keys in a range.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) enum Count {
     /// The final count.
     Known(i64),
@@ -27,15 +31,29 @@ pub(super) enum Count {
         count: i64,
         /// The sequence numbers of the changes that have yet to be undone in `count`.
         changes: RangeInclusive<u64>,
-        /// The work that the correction may still take before a scan would have been cheaper.
+        /// The work that the correction may still take before `fallback` would have been cheaper.
         allowance: Budget,
+        fallback: Box<Count>,
     },
+    /// The count of an earlier page, from which the keys before this range are being subtracted.
+    Subtracting(Box<Subtraction>),
     /// The count is not cheap to compute. The caller must count the keys while it scans the range.
-    Unknown,
+    Unknown(Existence),
+}
+
+/// The state of [`Count::Subtracting`].
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Subtraction {
+    earlier_count: i64,
+    /// The scan from the start of the earlier page to that of the range.
+    gap: KeyScan,
+    existence: Existence,
+    /// The number of keys that `gap` has passed.
+    gap_count: i64,
 }
 
 impl Count {
-    /// Starts counting `keys` as of `at`, from the index's count at the view's revision.
+    /// Starts counting `keys` as of `at`, in the way that promises the least work.
     ///
     /// # Errors
     ///
@@ -50,22 +68,64 @@ impl Count {
             return Ok(Count::Known(count as i64));
         }
         let newest = view.now()?.last;
-        if (newest.0 - at.last.0) * u64::from(KEYS_PER_RECORD) > count {
-            return Ok(Count::Unknown);
+        // The number of keys that a range has now serves as an estimate of the work of scanning it.
+        let mut scanned = count;
+        let mut by_scan = Count::Unknown(Existence::new(at.last, newest, count));
+        if let Some((start, earlier_count)) = view.history.recent_counts.enclosing(keys, at.last) {
+            if *start == *keys.key {
+                return Ok(Count::Known(earlier_count));
+            }
+            let gap = KeyRange::new(&start, keys.key);
+            let gap_keys = view.index.count(gap)?;
+            if gap_keys <= count {
+                scanned = gap_keys;
+                by_scan = Count::Subtracting(Box::new(Subtraction {
+                    earlier_count,
+                    gap: KeyScan::new(gap, at, Filter::default()),
+                    existence: Existence::new(at.last, newest, gap_keys),
+                    gap_count: 0,
+                }));
+            }
         }
-        let allowance = Budget(u32::try_from(count).unwrap_or(u32::MAX));
-        Ok(Count::Correcting { count: count as i64, changes: at.last.0 + 1..=newest.0, allowance })
+        if (newest.0 - at.last.0) * u64::from(KEYS_PER_RECORD) > scanned {
+            return Ok(by_scan);
+        }
+        Ok(Count::Correcting {
+            count: count as i64,
+            changes: at.last.0 + 1..=newest.0,
+            allowance: Budget(u32::try_from(scanned).unwrap_or(u32::MAX)),
+            fallback: Box::new(by_scan),
+        })
     }
 
-    /// Continues the correction. `keys` must be the range passed to [`Count::new`]. Returns `false` if the
-    /// budget ran out first.
+    /// Continues until the count is [`Count::Known`] or [`Count::Unknown`]. `keys` must be the range passed to
+    /// [`Count::new`]. Returns `false` if the budget ran out first.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The count resumes where it stopped.
     pub(super) fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         keys: KeyRange<'_>,
         budget: &mut Budget,
-    ) -> bool {
-        let Count::Correcting { count, changes, allowance } = self else { return true };
+    ) -> Result<bool, CacheMiss> {
+        if !self.correct(view, keys, budget) {
+            return Ok(false);
+        }
+        if let Count::Subtracting(subtraction) = self {
+            let Subtraction { earlier_count, gap, existence, gap_count } = &mut **subtraction;
+            if !gap.count(view, budget, existence, gap_count)? {
+                return Ok(false);
+            }
+            *self = Count::Known(*earlier_count - *gap_count);
+        }
+        Ok(true)
+    }
+
+    /// Continues the correction, if there is one. Returns `false` if the budget ran out first.
+    fn correct<R: ReadPages>(&mut self, view: &View<'_, R>, keys: KeyRange<'_>, budget: &mut Budget) -> bool {
+        let Count::Correcting { count, changes, allowance, fallback } = self else { return true };
         while !changes.is_empty() {
             if !budget.spend() {
                 return false;
@@ -73,7 +133,7 @@ impl Count {
             let seq = Seq(changes.next().expect("the loop condition checked that a change remains"));
             let Some(Ok(record)) = (allowance.0 > 0).then(|| view.history.record(seq)) else {
                 // The records are large, or they are cold and might not all fit in the cold record cache.
-                *self = Count::Unknown;
+                *self = Count::clone(fallback);
                 return true;
             };
             let record = record.expect("records newer than a readable revision are not reclaimed");
@@ -92,6 +152,18 @@ impl Count {
         true
     }
 
+    /// Returns an estimate of the heap memory that the count holds, in bytes.
+    pub(super) fn held_bytes(&self) -> usize {
+        match self {
+            Count::Known(_) => 0,
+            Count::Correcting { fallback, .. } => fallback.held_bytes(),
+            Count::Subtracting(subtraction) => {
+                subtraction.gap.held_bytes() + subtraction.existence.held_bytes()
+            }
+            Count::Unknown(existence) => existence.held_bytes(),
+        }
+    }
+
     /// Returns the final count, or `None` if it is not known.
     pub(super) fn known(&self) -> Option<i64> {
         match self {
@@ -103,10 +175,14 @@ impl Count {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::apply::tests::world::World;
     use crate::mvcc::range::{Progress, RangeTask};
+    use crate::mvcc::reclaim::ReclaimBudget;
     use crate::request::{DeleteRange, Put, Range, Write};
+    use crate::response::{RangeResponse, Response};
     use crate::types::Revision;
 
     /// Creates 40 keys at revisions 2 to 41, then overwrites two, adds one, deletes two, and recreates one of
@@ -129,7 +205,7 @@ mod tests {
         let view = world.store.view();
         let count_at = |keys: KeyRange<'_>, at: ReadPoint| {
             let (mut count, mut slices) = (Count::new(&view, keys, at).unwrap(), 1);
-            while !count.advance(&view, keys, &mut Budget(3)) {
+            while !count.advance(&view, keys, &mut Budget(3)).unwrap() {
                 slices += 1;
             }
             (count.known(), slices)
@@ -169,8 +245,8 @@ mod tests {
         let view = world.store.view();
         let mut count = Count::new(&view, all, view.at(Revision(78)).unwrap()).unwrap();
         assert!(matches!(count, Count::Correcting { .. }));
-        assert!(count.advance(&view, all, &mut Budget(100)));
-        assert_eq!(count, Count::Unknown);
+        assert_eq!(count.advance(&view, all, &mut Budget(100)), Ok(true));
+        assert!(matches!(count, Count::Unknown(_)), "{count:?}");
         let range = Range { revision: 78, count_only: true, ..Range::of(all) };
         assert_eq!(world.range(&range).unwrap().to_string(), "range@101 77");
         assert!(world.history_misses > 0);
@@ -202,6 +278,116 @@ mod tests {
                     response.count == keys && units <= 2 * keys + 100,
                     "{units} units for {keys} keys: {range:?}"
                 );
+            }
+        }
+    }
+
+    fn name(n: usize) -> Vec<u8> {
+        format!("k{n:05}").into_bytes()
+    }
+
+    fn put(world: &mut World, key: &[u8], value: &[u8]) {
+        world.run(&Write::Put(Put { key, value, ..Put::default() })).unwrap();
+    }
+
+    fn delete(world: &mut World, key: &[u8], end: &[u8]) {
+        world
+            .run(&Write::DeleteRange(DeleteRange { keys: KeyRange::new(key, end), prev_kv: false }))
+            .unwrap();
+    }
+
+    fn store_hash_parts(world: &mut World) {
+        while world.store.reclaim_state().has_parts_to_write(world.store.history()) {
+            let mut budget = ReclaimBudget { steps: 1000, bytes: 1 << 30 };
+            if let Err(miss) = world.store.reclaim(Revision::NEVER_COMPACTED, &mut budget) {
+                world.load(miss);
+            }
+            world.publish();
+        }
+    }
+
+    /// Returns the count of the keys from `first` on at `revision`, and the units of work for it and `limit` keys.
+    fn read_page(world: &World, revision: usize, first: usize, limit: i64) -> (usize, usize) {
+        let (view, key, mut budget) = (world.store.view(), name(first), Budget(u32::MAX));
+        let range = Range::of(KeyRange::new(&key, b"l"));
+        let range = Range { revision: revision as i64, limit, count_only: limit == 0, ..range };
+        let progress = RangeTask::new(&view, &range).unwrap().unwrap().advance(&view, &mut budget);
+        let Ok(Progress::Done(response)) = progress else { panic!("{progress:?}") };
+        (response.count as usize, (u32::MAX - budget.0) as usize)
+    }
+
+    #[test]
+    fn work_of_a_list_at_an_old_revision_is_proportional_to_its_keys() {
+        const KEYS: usize = 2000;
+        for (deleted, written) in [(KEYS, KEYS), (KEYS, 0), (0, KEYS), (0, KEYS / 10)] {
+            let mut world = World::in_memory();
+            (0..KEYS).for_each(|n| put(&mut world, &name(n), b""));
+            delete(&mut world, b"k", &name(deleted));
+            (0..written).for_each(|n| put(&mut world, &name(n), b""));
+            // A client of three members sends only every third page to this one.
+            for stride in [10, 30] {
+                let mut units = 0;
+                for first in (0..KEYS).step_by(stride) {
+                    let (count, page_units) = read_page(&world, KEYS + 1, first, 10);
+                    assert_eq!(count, KEYS - first);
+                    units += page_units;
+                }
+                let units_max = KEYS * if deleted + written < KEYS { 10 } else { 50 };
+                assert!(units < units_max, "{units} units with {deleted} deleted and {written} written keys");
+            }
+        }
+    }
+
+    #[test]
+    fn count_of_recreated_keys_searches_the_history_of_only_a_few() {
+        const KEYS: usize = 2000;
+        let mut world = World::with_chunks(0, 1 << 20, 0, 1 << 30, 32 << 10);
+        (0..KEYS).for_each(|n| put(&mut world, &name(n), b""));
+        delete(&mut world, b"k", b"l");
+        (0..KEYS).for_each(|n| put(&mut world, &name(n), &[0; 4 << 10]));
+        store_hash_parts(&mut world);
+        let (count, units) = read_page(&world, KEYS + 1, 0, 0);
+        assert!(count == KEYS && units < 5 * KEYS, "{units} units for {count} keys");
+    }
+
+    #[test]
+    fn counts_at_old_revisions_match_a_model_despite_cache_misses_and_small_budgets() {
+        for seed in 0..8 {
+            let (evict_one_in, resident_bytes) = if seed % 2 == 0 { (0, 1 << 30) } else { (3, 0) };
+            let mut world = World::with_chunks(seed, 100, evict_one_in, resident_bytes, 4096);
+            let (mut live, mut past) = (BTreeSet::new(), Vec::new());
+            for round in 0..4 {
+                for n in (0..150).map(|n| n * 7 % 150) {
+                    if world.random.below(5) > 0 {
+                        put(&mut world, &name(n), b"value");
+                        live.insert(n);
+                    }
+                }
+                past.push((world.store.view().revision.0, live.clone()));
+                let (first, end) = (world.random.below(40), 110 + world.random.below(40));
+                delete(&mut world, &name(first), &name(end));
+                live.retain(|n| !(first..end).contains(n));
+                past.push((world.store.view().revision.0, live.clone()));
+                if round < seed / 2 {
+                    store_hash_parts(&mut world);
+                }
+                (0..150).step_by(2).for_each(|n| put(&mut world, &name(n), b""));
+                live.extend((0..150).step_by(2));
+            }
+            for page in 0..200 {
+                let (revision, live) = &past[world.random.below(past.len())];
+                let first = if page < 20 { 0 } else { world.random.below(160) };
+                let (end, limit) = (140 + 10 * world.random.below(2), world.random.below(5) as i64);
+                let bounds = (name(first), name(end));
+                let range = Range::of(KeyRange::new(&bounds.0, &bounds.1));
+                let range = Range { revision: *revision, limit, count_only: limit == 0, ..range };
+                let mut read = world.begin_range(&range).unwrap();
+                let response = std::iter::repeat_with(|| world.read_slice(&mut read)).flatten().next();
+                let Some(Ok(Response::Range(RangeResponse { count, .. }))) = response else {
+                    panic!("{range:?}")
+                };
+                let expected = live.iter().filter(|n| (first..end).contains(n)).count();
+                assert_eq!(count as usize, expected, "seed {seed}: {range:?}");
             }
         }
     }

@@ -27,6 +27,7 @@
 //! Long operations take a [`Budget`](scan::Budget), stop when it is used up, and resume in a later call.
 
 mod count;
+mod existence;
 pub(crate) mod growth;
 pub mod hash;
 pub mod history;
@@ -34,6 +35,7 @@ pub mod index;
 pub(crate) mod published;
 pub mod range;
 mod range_stream;
+mod recent_counts;
 pub(crate) mod reclaim;
 pub(crate) mod results;
 pub(crate) mod scan;

@@ -234,7 +234,7 @@ impl RangeTask {
     pub fn held_bytes(&self) -> usize {
         let Matches { list, sorted, .. } = &self.matches;
         let sorted = sorted.as_ref().map_or(0, Sorter::held_bytes);
-        size_of::<RangeTask>() + self.scan.held_bytes() + list.held_bytes() + sorted
+        size_of::<RangeTask>() + self.count.held_bytes() + self.scan.held_bytes() + list.held_bytes() + sorted
     }
 
     /// Continues the request until the response is complete or the budget is used up.
@@ -247,9 +247,6 @@ impl RangeTask {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<Progress<RangeResponse>, CacheMiss> {
-        if !self.count.advance(view, self.scan.keys(), budget) {
-            return Ok(Progress::More);
-        }
         if !self.is_scanned {
             self.is_scanned = self.scan_range(view, budget).or_else(|miss| match miss {
                 // A scan at an old revision, or one that sorts by value, may need a record for each of its keys.
@@ -260,15 +257,22 @@ impl RangeTask {
         if !self.is_scanned || !self.matches.list_sorted(budget) {
             return Ok(Progress::More);
         }
-        Ok(Progress::Done(self.finish()))
+        let response = self.finish();
+        if response.more && response.read_at < view.revision {
+            view.history.recent_counts.insert(self.scan.keys(), self.scan.read_point().last, response.count);
+        }
+        Ok(Progress::Done(response))
     }
 
-    /// Scans as much of the range as the response needs. Returns `false` if the budget ran out first.
+    /// Counts the range, and scans as much of it as the response needs. Returns `false` if the budget ran out first.
     fn scan_range<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
+        if !self.count.advance(view, self.scan.keys(), budget)? {
+            return Ok(false);
+        }
         let (plan, matches) = (&self.plan, &mut self.matches);
         let fetch_max = if plan.count_only { Some(0) } else { plan.fetch_max() };
         let wants_more = |matches: &Matches| fetch_max.is_none_or(|max| matches.kept < max);
@@ -284,7 +288,10 @@ impl RangeTask {
                 return Ok(has_stopped);
             }
         }
-        Ok(self.count.known().is_some() || self.scan.count(view, budget, &mut matches.counted)?)
+        match &mut self.count {
+            Count::Unknown(existence) => self.scan.count(view, budget, existence, &mut matches.counted),
+            _ => Ok(true),
+        }
     }
 
     fn finish(&mut self) -> RangeResponse {

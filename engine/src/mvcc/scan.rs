@@ -6,6 +6,7 @@
 use storage::pager::page::ReadPages;
 
 use crate::mvcc::CacheMiss;
+use crate::mvcc::existence::Existence;
 use crate::mvcc::index::EntryScan;
 use crate::mvcc::index::entry::{EntryStart, KeyEntry};
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
@@ -55,6 +56,11 @@ impl KeyScan {
     /// Returns the revision that the scan reads.
     pub fn revision(&self) -> Revision {
         self.at.revision
+    }
+
+    /// Returns the point in the history that the scan reads.
+    pub(super) fn read_point(&self) -> ReadPoint {
+        self.at
     }
 
     /// Returns the range that the scan covers.
@@ -114,43 +120,48 @@ impl KeyScan {
     /// Adds the next existing keys to `count`, whether they pass the filter or not. Returns `true` if the range has ended,
     /// and `false` if the budget ran out.
     ///
-    /// Unlike `KeyScan::advance`, this reads the history only for keys that were created at the scan's revision or later.
+    /// Unlike `KeyScan::advance`, this reads the history only for keys that were created at the scan's revision or later,
+    /// and only if `existence` does not know them.
     ///
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] from the store. The next call visits the same key again.
-    pub fn count<R: ReadPages>(
+    pub(super) fn count<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
+        existence: &mut Existence,
         count: &mut i64,
     ) -> Result<bool, CacheMiss> {
         let (at, mut scan) = (self.at, self.entries(view));
         // A tombstone that has come from a snapshot has the create revision 0.
-        let existed = |entry: EntryStart| {
+        let existed = |entry: EntryStart, existence: &Existence| {
             if entry.seq <= at.last {
                 Some(!entry.tombstone)
+            } else if (1..at.revision.0).contains(&entry.created.0) {
+                Some(true)
             } else {
-                (1..at.revision.0).contains(&entry.created.0).then_some(true)
+                existence.of(entry.seq)
             }
         };
         while budget.spend() {
             // The skipped keys are added together with the next one, because the scan can only resume after that.
             let mut skipped = 0;
             scan.skip_some(|entry| {
-                existed(entry)
+                existed(entry, existence)
                     .filter(|_| budget.spend())
                     .inspect(|existed| skipped += i64::from(*existed))
                     .is_some()
             });
             let Some((key, entry)) = scan.next()? else { return Ok(true) };
             budget.charge(key.len());
-            let is_counted = match existed(entry.start()) {
-                Some(existed) => existed,
-                None => find_version(view, key, &entry, at, budget)?.is_some(),
-            };
-            *count += skipped + i64::from(is_counted);
+            let known = existed(entry.start(), existence);
+            let is_found = known.is_none() && find_version(view, key, &entry, at, budget)?.is_some();
+            *count += skipped + i64::from(known.unwrap_or(is_found));
             self.move_past(key);
+            if is_found {
+                existence.on_search(view, budget)?;
+            }
         }
         Ok(false)
     }

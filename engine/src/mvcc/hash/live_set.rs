@@ -67,15 +67,12 @@ impl LiveSet {
         if !self.complete && self.later.is_none() && self.add_unchanged_keys(view, budget)? {
             self.later = Some((Seq(self.at.last.0 + 1), view.now()?.last));
         }
-        while let Some((next, last)) = self.later {
-            if next > last {
-                self.later = None;
-                self.complete = true;
-            } else if budget.spend() {
-                self.later = Some((self.add_predecessors(view, next, budget)?, last));
-            } else {
-                break;
-            }
+        if let Some((mut next, last)) = self.later {
+            let add = |_, prev: Predecessor| self.add(prev.seq, prev.is_live);
+            let result = parts::visit_predecessors(view, &mut next, last, budget, add);
+            self.complete = next > last;
+            self.later = (!self.complete).then_some((next, last));
+            result?;
         }
         Ok(self.complete)
     }
@@ -101,33 +98,6 @@ impl LiveSet {
             after.extend_from_slice(key);
         }
         Ok(true)
-    }
-
-    /// Adds the predecessors of some records from `from` on, and returns the record at which to continue.
-    fn add_predecessors<R: ReadPages>(
-        &mut self,
-        view: &View<'_, R>,
-        from: Seq,
-        budget: &mut Budget,
-    ) -> Result<Seq, CacheMiss> {
-        let mut parts = Vec::new();
-        if let Some(last) = parts::read_row(&view.index, from, &mut parts)? {
-            budget.pay(parts.len() as u32);
-            let predecessors = parts.iter().filter(|part| part.seq >= from).filter_map(|part| part.prev);
-            predecessors.for_each(|prev| self.add(prev.seq, prev.is_live));
-            return Ok(Seq(last.0 + 1));
-        }
-        let run = view.history.run(from)?.expect("the history contains the records of a published version");
-        let end = run.end_seq;
-        for record in run {
-            let record = record?;
-            Predecessor::of(&record).into_iter().for_each(|prev| self.add(prev.seq, prev.is_live));
-            budget.charge(record.bytes().len());
-            if !budget.spend() {
-                return Ok(Seq(record.seq().0 + 1));
-            }
-        }
-        Ok(end)
     }
 
     /// Adds a record that is the newest of its key or has a successor after the set's point, unless it is after

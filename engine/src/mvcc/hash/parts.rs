@@ -21,12 +21,14 @@
 //! distance back to the key's [previous record](Predecessor), or 0 if it has none.
 
 use storage::pager::page::ReadPages;
+use storage::sched::Budget;
 
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::Record;
-use crate::mvcc::index::IndexView;
 use crate::mvcc::index::layout::VALUE_INLINE_MAX;
 use crate::mvcc::index::table::Table;
+use crate::mvcc::index::{IndexView, RowScan};
+use crate::mvcc::view::View;
 use crate::types::{Revision, Seq};
 use crate::{crc, wire};
 
@@ -139,11 +141,64 @@ pub fn read_row<R: ReadPages>(
     from: Seq,
     parts: &mut Vec<RecordPart>,
 ) -> Result<Option<Seq>, CacheMiss> {
-    let mut rows = index.rows_after(Table::HashPart, &[], &from.0.saturating_sub(1).to_be_bytes());
-    let Some((key, value)) = rows.next()? else { return Ok(None) };
-    parts.clear();
-    let malformed = || CacheMiss::Corrupt(format!("the index row of the hash parts {key:?} is corrupt"));
-    decode(key, &value, parts).map(Some).ok_or_else(malformed)
+    PartRows::new(index, from).next(parts)
+}
+
+/// Reads consecutive index rows of hash parts, with only one descent from the root of the index.
+pub(super) struct PartRows<'a, R>(RowScan<'a, R>);
+
+impl<'a, R: ReadPages> PartRows<'a, R> {
+    /// Starts at the row that covers record `from`.
+    pub(super) fn new(index: &IndexView<'a, R>, from: Seq) -> PartRows<'a, R> {
+        PartRows(index.rows_after(Table::HashPart, &[], &from.0.saturating_sub(1).to_be_bytes()))
+    }
+
+    /// Works like [`read_row`] for the next row.
+    pub(super) fn next(&mut self, parts: &mut Vec<RecordPart>) -> Result<Option<Seq>, CacheMiss> {
+        let Some((key, value)) = self.0.next()? else { return Ok(None) };
+        parts.clear();
+        let malformed = || CacheMiss::Corrupt(format!("the index row of the hash parts {key:?} is corrupt"));
+        decode(key, &value, parts).map(Some).ok_or_else(malformed)
+    }
+}
+
+/// Calls `each` for the records from `next` on that have a predecessor, and advances `next`, until it is past `last` or
+/// the budget is used up. Some records after `last` may be visited too. A record is read only if its part is not stored.
+///
+/// # Errors
+///
+/// Returns a [`CacheMiss`] if an index page or a chunk must be loaded first. No progress is lost.
+pub(crate) fn visit_predecessors<R: ReadPages>(
+    view: &View<'_, R>,
+    next: &mut Seq,
+    last: Seq,
+    budget: &mut Budget,
+    mut each: impl FnMut(Seq, Predecessor),
+) -> Result<(), CacheMiss> {
+    let (mut rows, mut parts) = (PartRows::new(&view.index, *next), Vec::new());
+    while *next <= last && budget.spend() {
+        if let Some(row_last) = rows.next(&mut parts)? {
+            budget.pay(parts.len() as u32);
+            for part in parts.iter().filter(|part| part.seq >= *next) {
+                part.prev.into_iter().for_each(|prev| each(part.seq, prev));
+            }
+            *next = Seq(row_last.0 + 1);
+            continue;
+        }
+        let run = view.history.run(*next)?.expect("the history contains the records of its view");
+        let end = run.end_seq;
+        for record in run {
+            let record = record?;
+            Predecessor::of(&record).into_iter().for_each(|prev| each(record.seq(), prev));
+            *next = Seq(record.seq().0 + 1);
+            budget.charge(record.bytes().len());
+            if !budget.spend() {
+                return Ok(());
+            }
+        }
+        *next = end;
+    }
+    Ok(())
 }
 
 /// Appends the entries of an index row to `parts`, and returns its key. Returns `None` if the row is malformed.

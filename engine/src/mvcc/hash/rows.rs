@@ -19,7 +19,7 @@ use storage::sched::Budget;
 
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::live_set::LiveSet;
-use crate::mvcc::hash::parts::{self, HashPart, Predecessor, RecordPart};
+use crate::mvcc::hash::parts::{HashPart, PartRows, Predecessor, RecordPart};
 use crate::mvcc::history::record::Record;
 use crate::mvcc::range::Progress;
 use crate::mvcc::view::{ReadPoint, View};
@@ -275,12 +275,17 @@ impl BucketScan {
             return Ok(Progress::More);
         }
         let (bounds, mut parts) = (self.bounds.as_ref().expect("the scan is prepared"), Vec::new());
+        let mut rows = PartRows::new(&view.index, self.next);
         loop {
-            self.next = bounds.first_candidate(self.next);
+            let candidate = bounds.first_candidate(self.next);
+            if candidate > self.next {
+                self.next = candidate;
+                rows = PartRows::new(&view.index, candidate);
+            }
             if self.next > bounds.last {
                 break;
             }
-            let Some(row_last) = parts::read_row(&view.index, self.next, &mut parts)? else { break };
+            let Some(row_last) = rows.next(&mut parts)? else { break };
             if !budget.spend() {
                 return Ok(Progress::More);
             }

@@ -11,6 +11,7 @@ use super::cold::ColdRecords;
 use super::directory::{ChunkDirectory, ChunkInfo, FinishedChunk};
 use super::record::{HEADER_LEN, Record};
 use crate::mvcc::CacheMiss;
+use crate::mvcc::recent_counts::RecentCounts;
 use crate::types::{Revision, Seq};
 
 /// The number of steps after which a search uses a bookmark even without a cache miss. A search that can
@@ -26,6 +27,8 @@ pub struct Records {
     pub(super) last_main: Revision,
     pub(super) cold: ColdRecords,
     pub(super) bookmarks: Bookmarks,
+    /// The counts that this thread has derived from these records.
+    pub(crate) recent_counts: RecentCounts,
 }
 
 impl Default for Records {
@@ -38,6 +41,7 @@ impl Default for Records {
             last_main: Revision::INITIAL,
             cold: ColdRecords::default(),
             bookmarks: Bookmarks::default(),
+            recent_counts: RecentCounts::default(),
         }
     }
 }
