@@ -27,7 +27,7 @@ pub(crate) struct Published {
 
 impl Published {
     /// The version of a store that has never been written.
-    const EMPTY: Published = Published {
+    pub(crate) const EMPTY: Published = Published {
         root: Root::EMPTY,
         state: StoreState::INITIAL,
         next_seq: Seq(1),

@@ -6,8 +6,16 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::interest::Interest;
 use super::intervals::{End, Intervals};
 use crate::request::{KeyRange, RangeEnd};
+
+/// The maximum number of keys and ranges in an [`Interest`]. The replica thread compares written keys with each of them,
+/// which for more would take as long as waking the thread.
+const LISTED_GROUPS_MAX: usize = 64;
+
+/// The maximum length of a key in an [`Interest`], or of both bounds of a range, in bytes.
+const LISTED_BYTES_MAX: usize = 1024;
 
 /// The key or range that a watcher covers. Clones share the key bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +86,10 @@ pub(super) struct KeyIndex {
     free: Vec<u32>,
     single_keys: HashMap<Arc<[u8]>, u32>,
     ranges: Intervals,
+    /// The groups that fit in an [`Interest`]. While there is any other, the thread is interested in every write.
+    listed: Vec<u32>,
+    /// The result of [`KeyIndex::interest`], unless `listed` has changed since.
+    interest: Option<Interest>,
 }
 
 impl KeyIndex {
@@ -126,6 +138,17 @@ impl KeyIndex {
         &self.groups[group as usize].as_ref().expect("a group that was found exists").watchers
     }
 
+    /// Returns an interest that includes the keys of all watchers.
+    pub(super) fn interest(&mut self) -> Interest {
+        if self.listed.len() < self.groups.len() - self.free.len() {
+            return Interest::EVERYTHING;
+        }
+        let groups = self.listed.iter().filter_map(|&number| self.groups[number as usize].as_ref());
+        self.interest
+            .get_or_insert_with(|| Interest::of(groups.map(|group| group.keys.clone()).collect()))
+            .clone()
+    }
+
     fn find(&self, keys: &Keys) -> Option<u32> {
         match keys {
             Keys::One(key) => self.single_keys.get(key).copied(),
@@ -149,6 +172,10 @@ impl KeyIndex {
             Keys::One(key) => drop(self.single_keys.insert(Arc::clone(key), number)),
             Keys::Range(first, end) => self.ranges.insert(Arc::clone(first), end.clone(), number),
         }
+        if self.listed.len() < LISTED_GROUPS_MAX && keys.range().byte_count() <= LISTED_BYTES_MAX {
+            self.listed.push(number);
+            self.interest = None;
+        }
         number
     }
 
@@ -157,6 +184,10 @@ impl KeyIndex {
         match &group.keys {
             Keys::One(key) => drop(self.single_keys.remove(key)),
             Keys::Range(first, end) => self.ranges.remove(first, end),
+        }
+        if let Some(position) = self.listed.iter().position(|&listed| listed == number) {
+            self.listed.swap_remove(position);
+            self.interest = None;
         }
         self.free.push(number);
     }
@@ -172,6 +203,26 @@ mod tests {
         let mut found: Vec<u32> = groups.iter().flat_map(|&group| index.watchers(group)).copied().collect();
         found.sort_unstable();
         found
+    }
+
+    #[test]
+    fn interest_includes_every_watched_key_and_others_only_while_the_watched_ones_do_not_fit() {
+        let (mut index, key) = (KeyIndex::default(), |n: usize| format!("k{n}").into_bytes());
+        let mut members = Vec::new();
+        for n in 0..2 * LISTED_GROUPS_MAX {
+            members.push(index.insert(&Keys::One(key(n).into()), n as u32));
+            assert!((0..=n).all(|n| index.interest().contains(&key(n))));
+            assert_eq!(index.interest().contains(b"other"), n >= LISTED_GROUPS_MAX);
+            assert!(index.interest().is_same(&index.interest()));
+        }
+        while let Some(member) = members.pop() {
+            index.remove(member);
+            assert!((0..members.len()).all(|n| index.interest().contains(&key(n))));
+            assert_eq!(index.interest().contains(&key(members.len())), members.len() > LISTED_GROUPS_MAX);
+        }
+        assert!(index.interest().is_empty());
+        index.insert(&Keys::One(vec![1; LISTED_BYTES_MAX + 1].into()), 0);
+        assert!(index.interest().contains(b"other"));
     }
 
     #[test]

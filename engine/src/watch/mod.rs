@@ -33,6 +33,7 @@
 //! `server/storage/mvcc/watchable_store.go` and `server/etcdserver/api/v3rpc/watch.go`.
 
 mod backlog;
+mod interest;
 mod intervals;
 mod keys;
 mod lag;
@@ -68,6 +69,7 @@ use stream::{QueueItem, Stream};
 use tracking::TrackedStreams;
 use watcher::{UnsyncedWatcher, Watcher, WatcherState, WatcherTable};
 
+pub use interest::Interest;
 pub use lag::LagLimits;
 pub use poll::{Batch, Message, Poll};
 pub use progress::ALL_WATCHERS_ID;
@@ -602,6 +604,11 @@ impl Watchers {
             let sending_bytes = stream.sending.map_or(0, |(_, bytes)| bytes);
             stream.key_bytes + records * WATCHER_BYTES + stream.queue_bytes() + sending_bytes
         })
+    }
+
+    /// Returns the writes after which [`Watchers::on_published`] must be called at once.
+    pub fn interest(&mut self) -> Interest {
+        if self.tracked.is_awaiting_revision() { Interest::EVERYTHING } else { self.index.interest() }
     }
 
     /// Returns the current numbers of streams, watchers and queued responses.

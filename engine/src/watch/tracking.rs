@@ -41,6 +41,11 @@ pub(super) struct TrackedStreams {
 }
 
 impl TrackedStreams {
+    /// Returns whether a stream is to be notified of the next revision, whatever its keys are.
+    pub(super) fn is_awaiting_revision(&self) -> bool {
+        !self.awaiting_revision.is_empty()
+    }
+
     /// Forgets the stream in `slot`, which has been closed.
     pub(super) fn remove(&mut self, slot: u32, tracking: Tracking) {
         match tracking.paused_until {

@@ -132,14 +132,13 @@ impl Dispatcher {
     }
 
     /// Ends an iteration on a frontend thread. It tells the replica thread which revisions are still being
-    /// read, and whether there are watchers for which it must wake this thread after each write.
+    /// read, and for which writes it must wake this thread.
     ///
     /// The driver must then wake the replica thread if [`ReadView::flush_requests`] returns true.
     pub fn finish_view_iteration(&mut self, now: Instant, view: &mut ReadView) -> Wakeup {
         let wakeup = self.finish_iteration(view.scheduler());
         view.set_watermark(self.oldest_pin(now));
-        let may_have_missed_update =
-            view.set_wake_on_publish(self.open.resources.watches.counts().watchers > 0);
+        let may_have_missed_update = view.set_interest(self.open.resources.watches.interest());
         wakeup.or_now(may_have_missed_update || view.has_events())
     }
 

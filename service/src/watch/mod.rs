@@ -20,7 +20,7 @@ use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::request::KeyRange;
 use engine::types::{Revision, Seq};
-use engine::watch::{StreamId, WatchCounts, Watchers};
+use engine::watch::{Interest, StreamId, WatchCounts, Watchers};
 use net::grpc::{Code, Status};
 use storage::pager::page::ReadPages;
 use storage::sched::{Budget, Task, Wakeup};
@@ -115,6 +115,11 @@ impl Watches {
     /// Returns the engine's counts of streams and watchers.
     pub(crate) fn counts(&self) -> WatchCounts {
         self.watchers.counts()
+    }
+
+    /// Returns the writes for which this thread must be woken.
+    pub(crate) fn interest(&mut self) -> Interest {
+        self.watchers.interest()
     }
 
     /// Returns the total number of events sent.

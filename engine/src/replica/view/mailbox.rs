@@ -4,7 +4,7 @@
 //! lock when its queue is empty.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use storage::pager::ReadWatermark;
@@ -16,6 +16,7 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::history::delta::{HistoryDelta, LoadedData};
 use crate::replica::CallId;
+use crate::watch::Interest;
 
 /// A request from a read view to the replica thread.
 #[derive(Clone, Debug)]
@@ -56,7 +57,7 @@ pub(super) struct Mailbox {
     has_requests: AtomicBool,
     pub watermark: ReadWatermark,
     local_reads_linearizable: AtomicBool,
-    wake_on_publish: AtomicBool,
+    interest: Mutex<Interest>,
 }
 
 impl Mailbox {
@@ -102,18 +103,12 @@ impl Mailbox {
         self.local_reads_linearizable.store(is_linearizable, Ordering::SeqCst);
     }
 
-    /// Returns whether the view's thread wants to be woken by every publication.
+    /// Returns the writes for which the view's thread wants to be woken.
     ///
-    /// The replica thread checks this after updating the inbox. The view sets the flag and then checks the
-    /// inbox again, with the fence of its pin in between. At least one side therefore sees the other's write,
-    /// and no wakeup is lost.
-    pub(super) fn wakes_on_publish(&self) -> bool {
-        fence(Ordering::SeqCst);
-        self.wake_on_publish.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_wake_on_publish(&self, enabled: bool) {
-        self.wake_on_publish.store(enabled, Ordering::Relaxed);
+    /// The replica thread reads this after it has published a version. The view changes it and then pins the newest
+    /// version again. Whichever side takes the lock second therefore sees the other's first step, and no wakeup is lost.
+    pub(super) fn interest(&self) -> MutexGuard<'_, Interest> {
+        lock(&self.interest)
     }
 }
 

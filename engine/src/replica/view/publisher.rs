@@ -18,7 +18,7 @@ use crate::mvcc::index::Root;
 use crate::mvcc::published::Published;
 use crate::mvcc::store::StoreState;
 use crate::replica::{CallId, Caller, WritableStore};
-use crate::types::Revision;
+use crate::types::{Revision, Seq};
 
 /// If more than this many history deltas queue up for a view, they are dropped and replaced by a copy of the
 /// chunk directory. Chunk data is shared, so the copy is cheap.
@@ -27,6 +27,10 @@ const QUEUED_DELTAS_MAX: usize = 4096;
 /// A view that does not need every publication is woken anyway when more than this many deltas are queued, or when
 /// they hold more than [`History::delta_bytes_max`].
 const WAKE_AFTER_DELTAS: usize = 256;
+
+/// The number of records in a publication up to which their keys decide which threads are woken. A larger one wakes every
+/// thread that has watchers, which costs little for each write.
+const COMPARED_RECORDS_MAX: u64 = 8;
 
 /// The read views of one replica.
 #[derive(Debug, Default)]
@@ -39,6 +43,8 @@ pub(crate) struct ViewPublisher {
     pending: HashMap<u64, PendingRequest>,
     next_request_id: u64,
     auth: RecentAuth,
+    /// The version that was published last.
+    published: Option<Published>,
 }
 
 #[derive(Debug)]
@@ -95,9 +101,27 @@ impl ViewPublisher {
             }
         }
         let (next_seq, auth_generation) = (store.history().next_seq(), self.auth.generation());
-        store
-            .pages_mut()
-            .publish(root.page, Published { root, state, next_seq, auth_generation, term }.tag());
+        let version = Published { root, state, next_seq, auth_generation, term };
+        store.pages_mut().publish(root.page, version.tag());
+        self.wake_watchers(version, store.history());
+    }
+
+    /// Wakes the threads whose watchers need `version`, which has just been published.
+    fn wake_watchers(&mut self, version: Published, history: &History) {
+        let previous = self.published.replace(version).unwrap_or(Published::EMPTY);
+        let written = previous.next_seq.0..version.next_seq.0;
+        // A watcher holds up reclaim until its thread has matched the records before the compaction.
+        let concerns_all = version.state.compacted != previous.state.compacted
+            || version.auth_generation != previous.auth_generation
+            || written.end - written.start > COMPARED_RECORDS_MAX;
+        for view in self.views.iter_mut().filter(|view| !view.needs_wakeup) {
+            let interest = view.mailbox.interest();
+            let is_watched = |seq| match history.records().record(Seq(seq)) {
+                Ok(Some(record)) => interest.contains(record.key()),
+                _ => true,
+            };
+            view.needs_wakeup = !interest.is_empty() && (concerns_all || written.clone().any(is_watched));
+        }
     }
 
     /// Sends every view the changes to the history since the last call.
@@ -121,7 +145,8 @@ impl ViewPublisher {
                 queued = inbox.deltas.len();
             });
             view.is_initialized = true;
-            view.needs_wakeup |= view.mailbox.wakes_on_publish()
+            // The records of a finished chunk must be matched before it leaves the cache.
+            view.needs_wakeup |= bytes > 0 && !view.mailbox.interest().is_empty()
                 || queued > WAKE_AFTER_DELTAS
                 || view.queued_bytes > history.delta_bytes_max();
         }
@@ -197,6 +222,50 @@ impl ViewPublisher {
 mod tests {
     use super::*;
     use crate::replica::tests::fixtures::empty_store;
+    use crate::request::{KeyRange, Put};
+    use crate::watch::{CreateRequest, Options, WatchConfig, Watchers};
+
+    #[test]
+    fn write_wakes_only_the_threads_that_watch_its_key() {
+        let (mut store, mut publisher) = (empty_store(), ViewPublisher::default());
+        let (now, tokens) = (std::time::Instant::now(), Tokens::new(std::time::Duration::ZERO, 0));
+        let mut views =
+            [(); 3].map(|()| publisher.add(store.pages().reader(), tokens.clone(), Policy::DEFAULT));
+        let [_, (mut watchers, stream)] = [(0, KeyRange::new(b"a", b"")), (1, KeyRange::new(b"a", b"c"))]
+            .map(|(view, keys)| {
+                let mut watchers = Watchers::new(WatchConfig::default());
+                let stream = watchers.open(now, 0);
+                let options = Options { progress_notify: true, ..Options::default() };
+                watchers.create(stream, &CreateRequest { keys, start: 0, id: 0, options }, &store.view());
+                assert!(views[view].set_interest(watchers.interest()));
+                assert!(!views[view].set_interest(watchers.interest()));
+                (watchers, stream)
+            });
+        let mut woken_by = |keys: &[&[u8]], value: &[u8], compaction: Option<Revision>| {
+            for key in keys {
+                store.put(&Put { key, value, ..Put::default() }).unwrap();
+                store.end_transaction();
+            }
+            compaction.into_iter().for_each(|revision| store.compact(revision));
+            store.publish().unwrap();
+            let (root, state) = (store.published_root(), store.published_state());
+            publisher.publish(&mut store, root, state, 1);
+            std::iter::from_fn(|| publisher.poll_wakeup()).collect::<Vec<_>>()
+        };
+        // The first version brings the users and roles.
+        assert_eq!(woken_by(&[b"x"], b"", None), [0, 1]);
+        assert_eq!(woken_by(&[b"x"], b"", None), [0; 0]);
+        assert_eq!(woken_by(&[b"x", b"b", b"y"], b"", None), [1]);
+        assert_eq!(woken_by(&[b"a"], b"", None), [0, 1]);
+        assert_eq!(woken_by(&[b"c"], b"", None), [0; 0]);
+        assert_eq!(woken_by(&[&b"x"[..]; COMPARED_RECORDS_MAX as usize + 1], b"", None), [0, 1]);
+        assert_eq!(woken_by(&[], b"", Some(Revision(2))), [0, 1]);
+        // A client that has asked for its progress is told of every revision.
+        watchers.request_progress(now, stream, Revision(1));
+        assert!(views[1].set_interest(watchers.interest()));
+        assert_eq!(woken_by(&[b"x"], b"", None), [1]);
+        assert_eq!(woken_by(&[b"x"], &[0; 256 << 10], None)[..2], [0, 1]);
+    }
 
     /// Regression test: the queue of an idle view kept 64 chunks of large values in memory.
     #[test]
@@ -209,7 +278,7 @@ mod tests {
         let mut puts_until_wakeup = || {
             publisher.views[0].mailbox.take_inbox();
             (1..10).find(|_| {
-                store.put(&crate::request::Put { key: b"k", value: &value, ..Default::default() }).unwrap();
+                store.put(&Put { key: b"k", value: &value, ..Default::default() }).unwrap();
                 store.end_transaction();
                 publisher.send_deltas(store.history_mut());
                 publisher.poll_wakeup().is_some()

@@ -20,6 +20,7 @@ use crate::mvcc::published::Published;
 use crate::mvcc::view::View;
 use crate::replica::{CallId, Event, Fatal, ReadStart, Replica, StuckCause};
 use crate::types::Revision;
+use crate::watch::Interest;
 
 /// A frontend thread's read-only access to the published state of the member.
 ///
@@ -39,6 +40,8 @@ pub struct ReadView {
     replies: VecDeque<ViewReply>,
     /// The watermark that was last stored in the mailbox.
     watermark: Option<Revision>,
+    /// The interest that was last stored in the mailbox.
+    interest: Interest,
     scheduler: Scheduler,
 }
 
@@ -61,6 +64,7 @@ impl ReadView {
             requests: Vec::new(),
             replies: VecDeque::new(),
             watermark: None,
+            interest: Interest::default(),
             scheduler: Scheduler::new(policy),
         }
     }
@@ -143,14 +147,16 @@ impl ReadView {
         }
     }
 
-    /// Sets whether every publication should wake this thread, as it must while the thread has watchers.
+    /// Sets the writes that should wake this thread. Unless that is none, so do compactions and changes of permissions.
     ///
-    /// Returns true if that has just been enabled. A publication may then have been missed, so the caller
-    /// must pin the view again.
-    pub fn set_wake_on_publish(&self, enabled: bool) -> bool {
-        let is_new = enabled && !self.mailbox.wakes_on_publish();
-        self.mailbox.set_wake_on_publish(enabled);
-        is_new
+    /// Returns true if such a write may just have been missed, in which case the caller must pin the view again.
+    pub fn set_interest(&mut self, interest: Interest) -> bool {
+        if interest.is_same(&self.interest) {
+            return false;
+        }
+        *self.mailbox.interest() = interest.clone();
+        self.interest = interest;
+        !self.interest.is_empty()
     }
 
     /// Sends the queued requests to the replica thread. Returns true if there were any, in which case the
