@@ -6,17 +6,21 @@
 //! through [`printable`], which also keeps it on one line. The functions that print escape whatever is left.
 
 use std::io::{self, IsTerminal, Write};
+use std::iter;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use comfy_table::{CellAlignment, Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
 use server::telemetry::logging::{printable_document, redact_secrets};
+use unicode_width::UnicodeWidthStr;
 
 pub(crate) use server::telemetry::logging::printable;
 
 /// The time between two lines of progress when standard error is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of spaces between two columns of a table.
+const COLUMN_GAP: usize = 2;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct OutputArgs {
@@ -58,21 +62,34 @@ pub(crate) fn is_delivered(written: io::Result<()>) -> bool {
     error.inspect(|error| note(format_args!("error: cannot write the output: {error}"))).is_none()
 }
 
-/// Formats a table without borders. The columns whose indexes are in `numeric` are aligned to the right.
+/// Formats a table without borders. The columns whose indexes are in `numeric` are aligned to the right. Each cell must
+/// be one line.
 pub(crate) fn table(
     header: &[&str],
     numeric: &[usize],
     rows: impl IntoIterator<Item = Vec<String>>,
 ) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header).add_rows(rows);
-    for (index, column) in table.column_iter_mut().enumerate() {
-        column.set_padding((0, 2));
-        if numeric.contains(&index) {
-            column.set_cell_alignment(CellAlignment::Right);
-        }
+    let header = header.iter().map(|&title| title.to_owned()).collect();
+    let rows: Vec<Vec<String>> = iter::once(header).chain(rows).collect();
+    let mut widths = vec![0; rows.iter().map(Vec::len).max().unwrap_or(0)];
+    for (column, cell) in rows.iter().flat_map(|row| row.iter().enumerate()) {
+        widths[column] = widths[column].max(cell.width());
     }
-    table.trim_fmt()
+    let mut text = String::new();
+    for row in &rows {
+        let start = text.len();
+        for (column, cell) in row.iter().enumerate() {
+            let padding = widths[column] - cell.width();
+            let before = if numeric.contains(&column) { padding } else { 0 };
+            text.extend(iter::repeat_n(' ', before));
+            text.push_str(cell);
+            text.extend(iter::repeat_n(' ', padding - before + COLUMN_GAP));
+        }
+        text.truncate(start + text[start..].trim_end().len());
+        text.push('\n');
+    }
+    text.pop();
+    text
 }
 
 /// Formats a number of bytes with a binary unit, such as `1.5 MiB`.
@@ -136,6 +153,12 @@ impl Drop for Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn columns_are_aligned_by_the_width_on_a_terminal_and_lines_have_no_trailing_spaces() {
+        let rows = [vec!["日本語".into(), "1".into()], vec!["e\u{301}".into(), "2".into()], vec!["x".into()]];
+        assert_eq!(table(&["KEY", "VALUE"], &[], rows), "KEY     VALUE\n日本語  1\ne\u{301}       2\nx");
+    }
 
     #[test]
     fn numeric_columns_are_aligned_to_the_right() {
