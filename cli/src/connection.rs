@@ -4,7 +4,7 @@
 //! programs. Unlike in etcdctl, it is not an error to set both a flag and its variable; the flag wins.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -162,7 +162,10 @@ impl ConnectionArgs {
                 identity::read_ca_bundle(&read(file)?)
                     .map_err(|error| ConnectionError::InvalidFile(file.clone(), error.into()))?,
             ),
-            None => server::tls::system_cas().map_or(Trust::NoRoots, Trust::Roots),
+            // Parsing the host's CAs takes as long as all the rest of a short command.
+            None => Trust::Lazy(Arc::new(LazyLock::new(|| {
+                server::tls::system_cas().map_or(Trust::NoRoots, Trust::Roots)
+            }))),
         };
         TlsConfig::new(&protocol, identity, trust, AllowedNames::default())
             .map_err(|error| ConnectionError::Tls(error.into()))

@@ -1,6 +1,6 @@
 //! The TLS configuration for outgoing connections.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls::SignatureScheme;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -35,11 +35,44 @@ pub enum Trust {
         /// Whether the certificate must be valid for the host being connected to. A generated one need not be.
         checks_host: bool,
     },
+    /// Applies the rule that is loaded for the first certificate. A program that makes no TLS connection then does not
+    /// pay for parsing the system's CAs.
+    Lazy(Arc<LazyLock<Trust>>),
     /// Accepts a certificate from any issuer. Members with self-signed certificates have no common CA to
     /// verify against.
     Any,
     /// Rejects every certificate, because no CA is configured and the system has none.
     NoRoots,
+}
+
+impl Trust {
+    /// Checks the `certificate` that the server `host` has presented together with `chain`.
+    fn verify(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        match self {
+            Trust::Roots(roots) => {
+                roots.verify(certificate, chain, Purpose::Server, now)?;
+                CertNames::of(certificate).check_host(host)?;
+            }
+            Trust::Peers { roots, revoked, checks_host } => {
+                roots.verify(certificate, chain, Purpose::Server, now)?;
+                if *checks_host {
+                    CertNames::of(certificate).check_host(host)?;
+                }
+                let all = std::iter::once(certificate).chain(chain);
+                revoked.check(all).map_err(|error| CertError::new(error.to_string(), certificate))?;
+            }
+            Trust::Lazy(trust) => trust.verify(certificate, chain, host, now)?,
+            Trust::Any => {}
+            Trust::NoRoots => return Err(CertificateError::UnknownIssuer.into()),
+        }
+        Ok(())
+    }
 }
 
 /// An error from starting a TLS session.
@@ -140,22 +173,7 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match &self.trust {
-            Trust::Roots(roots) => {
-                roots.verify(certificate, chain, Purpose::Server, now)?;
-                CertNames::of(certificate).check_host(host)?;
-            }
-            Trust::Peers { roots, revoked, checks_host } => {
-                roots.verify(certificate, chain, Purpose::Server, now)?;
-                if *checks_host {
-                    CertNames::of(certificate).check_host(host)?;
-                }
-                let all = std::iter::once(certificate).chain(chain);
-                revoked.check(all).map_err(|error| CertError::new(error.to_string(), certificate))?;
-            }
-            Trust::Any => {}
-            Trust::NoRoots => return Err(CertificateError::UnknownIssuer.into()),
-        }
+        self.trust.verify(certificate, chain, host, now)?;
         self.allowed.check(certificate)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -226,6 +244,17 @@ mod tests {
             });
             assert_eq!(is_accepted, [true, false, false, false, !checks_host]);
         }
+    }
+
+    #[test]
+    fn lazy_trust_is_loaded_by_the_first_certificate_and_applied() {
+        let lazy: Arc<LazyLock<Trust>> = Arc::new(LazyLock::new(|| Trust::NoRoots));
+        let trust = Trust::Lazy(Arc::clone(&lazy));
+        let client = Client::new(&protocol(), None, trust.clone(), AllowedNames::Any).unwrap();
+        assert!(client.connect("a").is_ok() && LazyLock::get(&lazy).is_none());
+        let (server, host) = (TestCa::new("ca").issue("server", &["a"]).der(), "a".try_into().unwrap());
+        let verified = trust.verify(&server, &[], &host, UnixTime::now());
+        assert_eq!(verified, Err(CertificateError::UnknownIssuer.into()));
     }
 
     #[test]
