@@ -25,7 +25,7 @@ pub use self::monitor::Level;
 use self::monitor::Monitor;
 use self::session::{Session, SessionError};
 use self::stop::{Base, Coverage, Signals};
-use self::writer::{End, Start};
+use self::writer::{End, Start, WRITING};
 use crate::catalog::Chain;
 use crate::error::Error;
 use crate::recorder::{Break, Recorder};
@@ -44,7 +44,7 @@ pub struct RunOptions {
     pub snapshot_interval: Duration,
     /// How far back a restore must be possible. Objects that no such restore needs are deleted.
     pub retain: Duration,
-    /// The address on which `/metrics` is served, if any.
+    /// The address on which `/metrics` and `/readyz` are served, if any.
     pub listen_metrics: Option<SocketAddr>,
     /// Whether a target without recipients may continue an encrypted backup in plain text.
     pub may_end_encryption: bool,
@@ -105,8 +105,11 @@ async fn supervise(context: &Context<'_>) -> Result<(), Error> {
         }
         None
     };
+    let is_ready = || {
+        context.has_started.get() && ![STARTING, WRITING].iter().any(|step| context.monitor.is_failing(step))
+    };
     let serve_metrics = async {
-        context.monitor.serve(listener?).await;
+        context.monitor.serve(listener?, &is_ready).await;
         Some(())
     };
     tokio::select! {

@@ -132,11 +132,16 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// Serves `/metrics` until the future is dropped.
-    pub(super) async fn serve(&self, listener: TcpListener) {
+    /// Serves `/metrics`, and the result of `is_ready` as `/readyz`, until the future is dropped.
+    pub(super) async fn serve(&self, listener: TcpListener, is_ready: &dyn Fn() -> bool) {
         let respond = |request: hyper::Request<_>| {
             let (status, text) = match request.uri().path() {
                 "/metrics" => (StatusCode::OK, TextEncoder::new().encode_to_string(&self.registry.gather())),
+                "/readyz" if is_ready() => (StatusCode::OK, Ok("ok\n".to_owned())),
+                "/readyz" => {
+                    let text = "The backup has no snapshot yet, or cannot write. Its log says why.\n";
+                    (StatusCode::SERVICE_UNAVAILABLE, Ok(text.to_owned()))
+                }
                 _ => (StatusCode::NOT_FOUND, Ok("The metrics are at /metrics.\n".to_owned())),
             };
             let response = Response::builder().status(status).header(CONTENT_TYPE, TEXT_FORMAT);

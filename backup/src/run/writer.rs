@@ -67,7 +67,7 @@ const SNAPSHOT_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
 const READ_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 const FOLLOWING: &str = "following the cluster";
-const WRITING: &str = "writing changes";
+pub(super) const WRITING: &str = "writing changes";
 const SNAPSHOTTING: &str = "taking a snapshot";
 const UPLOADING: &str = "writing a snapshot";
 const READING: &str = "reading the backup back";

@@ -138,7 +138,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
     new_cluster_id: Option<u64>,
 
-    /// Serve Prometheus metrics at /metrics on this address
+    /// Serve Prometheus metrics at /metrics, and a readiness check at /readyz, on this address
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     listen_metrics: Option<SocketAddr>,
 

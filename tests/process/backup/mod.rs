@@ -12,6 +12,7 @@ mod members;
 mod mistakes;
 mod random;
 mod read_back;
+mod readiness;
 mod source;
 mod stopping;
 mod storage;

@@ -49,8 +49,9 @@ spec:
           {{- end }}
           ports:
             - {name: metrics, containerPort: 2381}
+          # With this probe, `helm --wait` fails if the backup cannot write to its location.
           readinessProbe:
-            httpGet: {path: /metrics, port: metrics}
+            httpGet: {path: /readyz, port: metrics}
             timeoutSeconds: 5
           resources: {{ toJson .Values.backup.resources }}
           volumeMounts:
