@@ -146,9 +146,11 @@ fn lasting_failure(message: &str) -> Option<&'static str> {
 }
 
 /// Returns whether the request went to the instance metadata service, which is the last source of credentials. Most
-/// hosts have none, so its silence means that no credentials are configured.
+/// hosts have none, so silence after the first request, which asks for a token, means that no credentials are
+/// configured. A service that falls silent later does exist, and may recover.
 fn lacks_credentials(message: &str) -> bool {
-    message.contains("/latest/api/token") || message.contains("/latest/meta-data/")
+    message.contains("/latest/api/token")
+        || (message.contains("/latest/meta-data/") && status(message).is_some())
 }
 
 /// Returns the HTTP status of the response that `message` describes, if there was one.
@@ -190,6 +192,19 @@ mod tests {
             let message = format!("{request}{failure}");
             assert_eq!(is_mistake(&message), expected, "{failure}");
             assert!(explain(message).starts_with("no credentials were found. Set AWS_ACCESS_KEY_ID"));
+        }
+    }
+
+    #[test]
+    fn silence_of_a_credentials_service_that_is_known_to_exist_is_retried() {
+        let failure = |path, cause| format!("Error performing GET http://127.0.0.1:1{path} in 1s - {cause}");
+        let role = "/latest/meta-data/iam/security-credentials/";
+        for path in [role, "/v1/credentials", "/?Action=AssumeRoleWithWebIdentity"] {
+            assert!(!is_mistake(&failure(path, "HTTP error: operation timed out")), "{path}");
+            assert!(
+                is_mistake(&failure(path, "Server returned non-2xx status code: 404 Not Found: ")),
+                "{path}"
+            );
         }
     }
 
