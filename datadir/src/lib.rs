@@ -160,7 +160,7 @@ impl DataDir {
     ) -> Result<DataDir, DataDirError> {
         let path = &member_dir(data_dir);
         let wal = wal_path(path, wal_dir);
-        make_dir(path)?;
+        make_dir_for(data_dir, path)?;
         guard::install(path)?;
         let new = path.join(IDENTITY_NEW);
         let file = create_or_open(path, IDENTITY_NEW);
@@ -422,7 +422,8 @@ pub fn make_dir(path: &Path) -> Result<(), DataDirError> {
     make_dir_for(path, path)
 }
 
-/// Works like [`make_dir`], and gives the new directories to the owner of the member directory `member`.
+/// Works like [`make_dir`], and gives the new directories to the owner of `member`, which is a member directory or
+/// the data directory around it.
 pub fn make_dir_for(member: &Path, path: &Path) -> Result<(), DataDirError> {
     ownership::create_directories(member, path)
         .map_err(|error| DataDirError::Io(path.to_owned(), "create directory", error))

@@ -10,7 +10,7 @@ use std::path::Path;
 use storage::deletion::{self, Evidence};
 
 use super::{
-    DataDir, DataDirError, Identity, RESTORING, create_or_open, guard, make_dir, member_dir, sync_dir,
+    DataDir, DataDirError, Identity, RESTORING, create_or_open, guard, make_dir_for, member_dir, sync_dir,
 };
 
 impl DataDir {
@@ -26,7 +26,7 @@ impl DataDir {
         identity: Identity,
     ) -> Result<DataDir, DataDirError> {
         let path = &member_dir(data_dir);
-        make_dir(path)?;
+        make_dir_for(data_dir, path)?;
         guard::install(path)?;
         let marker = path.join(RESTORING);
         create_or_open(path, RESTORING).map_err(|error| DataDirError::Io(marker, "create", error))?;

@@ -141,18 +141,25 @@ fn etcd_exits(etcd: &Binary, flags: &[&str], data_dir: &Path) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn starts_as_root_leave_every_file_to_the_owner_of_the_member() -> Result<()> {
-    let (binary, mut site) = (subject::kontiki()?, Site::new("data-dir")?);
-    let (data, wal) = (site.data_dir(), format!("--wal-dir={}", site.data_dir().join("wal").display()));
-    fs::create_dir_all(site.member_dir())?;
-    [&data, &site.member_dir()].into_iter().try_for_each(|dir| chown(dir, Some(4242), Some(4243)))?;
-    for flag in ["--peer-auto-tls", "--force-new-cluster"] {
-        let server = Server::start_at(&binary, site, &[&wal, flag]).map_err(|(error, _)| error)?;
-        expect_ok(Client::open(server.client())?.put(b"k", b"v"))?;
-        site = server.terminate()?.1;
+    // Before the first start, only the data directory shows who the owner is.
+    for has_member in [true, false] {
+        let (binary, mut site) = (subject::kontiki()?, Site::new("data-dir")?);
+        let (data, wal) = (site.data_dir(), format!("--wal-dir={}", site.data_dir().join("wal").display()));
+        for dir in [data.clone()].into_iter().chain(has_member.then(|| site.member_dir())) {
+            fs::create_dir_all(&dir)?;
+            chown(&dir, Some(4242), Some(4243))?;
+        }
+        for flag in ["--peer-auto-tls", "--force-new-cluster"] {
+            let server = Server::start_at(&binary, site, &[&wal, flag]).map_err(|(error, _)| error)?;
+            expect_ok(Client::open(server.client())?.put(b"k", b"v"))?;
+            site = server.terminate()?.1;
+        }
+        let found = Command::new("find")
+            .arg(&data)
+            .args(["!", "-uid", "4242", "-o", "!", "-gid", "4243"])
+            .output()?;
+        assert!(found.status.success());
+        assert_eq!(String::from_utf8_lossy(&found.stdout), "");
     }
-    let found =
-        Command::new("find").arg(&data).args(["!", "-uid", "4242", "-o", "!", "-gid", "4243"]).output()?;
-    assert!(found.status.success());
-    assert_eq!(String::from_utf8_lossy(&found.stdout), "");
     Ok(())
 }

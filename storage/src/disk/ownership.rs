@@ -50,14 +50,16 @@ pub fn create_directories(member: &Path, path: &Path) -> io::Result<()> {
     open(parent, 0)?.sync_all()
 }
 
-/// Returns the user and the group of `member`, if this process runs as root and must give them its files.
+/// Returns the user and the group of `member`, if this process runs as root and must give them its files. Until
+/// `member` has been created, they are those of the data directory around it.
 ///
 /// A container may have dropped root's capabilities. It could then not open a file again that it has given away.
 fn other_owner(member: &Path) -> Option<(u32, u32)> {
     if !geteuid().is_root() {
         return None;
     }
-    let owner = member.metadata().ok().filter(|owner| owner.uid() != 0)?;
+    let owner =
+        member.ancestors().take(2).find_map(|dir| dir.metadata().ok()).filter(|owner| owner.uid() != 0)?;
     let needed = CapabilitySet::CHOWN | CapabilitySet::DAC_OVERRIDE;
     capabilities(None).ok()?.effective.contains(needed).then(|| (owner.uid(), owner.gid()))
 }
