@@ -28,6 +28,11 @@ const RAMFS_MAGIC: u64 = 0x8584_58f6;
 /// Returns a [`ProbeError`] if `dir` is not writable, is on an in-memory file system, or does not support
 /// direct I/O.
 pub fn unit(dir: &Path) -> Result<usize, ProbeError> {
+    unit_with(dir, |path| OpenOptions::new().write(true).create_new(true).mode(0o600).open(path))
+}
+
+/// Implements [`unit()`], and creates the temporary file with `create`.
+fn unit_with(dir: &Path, create: impl Fn(&Path) -> io::Result<File>) -> Result<usize, ProbeError> {
     let probe_error = |problem: &str, error: &dyn std::fmt::Display| {
         let dir = dir.display();
         ProbeError(format!(
@@ -35,11 +40,19 @@ pub fn unit(dir: &Path) -> Result<usize, ProbeError> {
         ))
     };
     let path = scratch_path(dir);
-    let created = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
-    drop(created.map_err(|error| probe_error("cannot create a file in", &error))?);
-    let opened = open_direct(&path);
-    // Unlink the file before checking the result, so that no error path leaves it behind.
-    std::fs::remove_file(&path).map_err(|error| probe_error("cannot remove a file in", &error))?;
+    let (opened, may_write) = match create(&path).map(drop) {
+        Ok(()) => {
+            let opened = direct_options().write(true).open(&path);
+            // Unlink the file before checking the result, so that no error path leaves it behind.
+            std::fs::remove_file(&path).map_err(|error| probe_error("cannot remove a file in", &error))?;
+            (opened, true)
+        }
+        // The result holds until the next start, so it must not depend on free space. An existing file is only read.
+        Err(error) => match is_full(&error).then(|| any_file(dir)).flatten() {
+            Some(existing) => (direct_options().open(existing), false),
+            None => return Err(probe_error("cannot create a file in", &error)),
+        },
+    };
     let file = opened.map_err(|error| probe_error("cannot use direct I/O in", &error))?;
     let kind = fstatfs(&file).map(|stat| stat.f_type as u64).unwrap_or(0);
     if [TMPFS_MAGIC, RAMFS_MAGIC].contains(&kind) {
@@ -48,7 +61,7 @@ pub fn unit(dir: &Path) -> Result<usize, ProbeError> {
             &"it is an in-memory file system, which loses its contents when the host restarts",
         ));
     }
-    smallest_unit(|unit| write_unit(&file, unit))
+    smallest_unit(|unit| if may_write { write_unit(&file, unit) } else { Err(ErrorKind::StorageFull.into()) })
         .map_err(|error| probe_error("direct writes fail in", &error))
 }
 
@@ -57,9 +70,17 @@ fn smallest_unit(write: impl Fn(usize) -> io::Result<()>) -> io::Result<usize> {
     let [small, large] = UNITS;
     match write(small).map(|()| small).or_else(|_| write(large).map(|()| large)) {
         // A full disk does not rule out direct I/O, and every current disk accepts the larger alignment.
-        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(large),
+        Err(error) if is_full(&error) => Ok(large),
         result => result,
     }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+fn any_file(dir: &Path) -> Option<PathBuf> {
+    std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path()).find(|path| path.is_file())
 }
 
 /// Returns a path in `dir` for a temporary file that cannot clash with the server's own files.
@@ -73,8 +94,9 @@ pub(super) fn scratch_path(dir: &Path) -> PathBuf {
     path
 }
 
-fn open_direct(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).custom_flags(OFlags::DIRECT.bits() as i32).open(path)
+/// Returns the options that open a file for direct reads.
+fn direct_options() -> OpenOptions {
+    OpenOptions::new().read(true).custom_flags(OFlags::DIRECT.bits() as i32).clone()
 }
 
 fn write_unit(file: &File, unit: usize) -> io::Result<()> {
@@ -130,6 +152,21 @@ mod tests {
         assert_eq!(result(invalid, None), Ok(4096));
         assert_eq!(result(full, full), Ok(4096));
         assert_eq!(result(invalid, invalid), Err(ErrorKind::InvalidInput));
+    }
+
+    #[test]
+    fn disk_without_room_for_a_new_file_gets_the_same_verdict_and_is_not_written() {
+        for dir in [tempfile::tempdir(), tempfile::tempdir_in("/dev/shm")].into_iter().flatten() {
+            let (dir, segment) = (dir.path(), dir.path().join("segment"));
+            let failing = |kind: ErrorKind| unit_with(dir, |_| Err(kind.into())).ok();
+            assert_eq!(failing(ErrorKind::StorageFull), None);
+            std::fs::write(&segment, "data").unwrap();
+            for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded] {
+                assert_eq!(failing(kind), unit(dir).ok().map(|_| 4096));
+            }
+            assert_eq!(failing(ErrorKind::PermissionDenied), None);
+            assert_eq!(std::fs::read(&segment).unwrap(), b"data");
+        }
     }
 
     #[test]
