@@ -38,6 +38,14 @@ fn server_falls_back_to_epoll_without_locked_memory() -> Result<()> {
 }
 
 #[test]
+fn server_that_is_told_to_use_epoll_never_tries_io_uring() -> Result<()> {
+    let binary = subject::unconfigured()?;
+    let server = Restriction::FatalIoUring
+        .apply_to(|| Ok(Server::start(&binary, &["--kontiki-io-backend=epoll"])?))?;
+    check_keys(&server, 0)
+}
+
+#[test]
 fn server_that_requires_io_uring_exits_under_a_seccomp_filter() -> Result<()> {
     Restriction::NoIoUring.apply_to(|| check_fallback_disabled(&subject::unconfigured()?, SECCOMP_ADVICE))
 }

@@ -27,6 +27,8 @@ pub(crate) fn with_ulimit(binary: &Binary, arguments: &str) -> Binary {
 pub(crate) enum Restriction {
     /// A seccomp filter denies io_uring, as the default profiles of container runtimes do.
     NoIoUring,
+    /// A seccomp filter kills a process that tries io_uring, as systemd's `SystemCallFilter=~` does.
+    FatalIoUring,
     /// `CAP_IPC_LOCK` is dropped, so that the limit on locked memory applies even to root.
     NoIpcLock,
 }
@@ -40,10 +42,14 @@ impl Restriction {
 
     fn install(self) -> Result<()> {
         match self {
-            Restriction::NoIoUring => {
+            Restriction::NoIoUring | Restriction::FatalIoUring => {
                 let calls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
                 let rules = calls.into_iter().map(|call| (call, Vec::new())).collect();
-                let deny = SeccompAction::Errno(libc::EPERM.unsigned_abs());
+                let deny = if matches!(self, Restriction::FatalIoUring) {
+                    SeccompAction::KillProcess
+                } else {
+                    SeccompAction::Errno(libc::EPERM.unsigned_abs())
+                };
                 let filter = SeccompFilter::new(
                     rules,
                     SeccompAction::Allow,

@@ -26,7 +26,7 @@
 //! use tuning::profile::{Host, decide};
 //!
 //! let wal_dir = tempfile::tempdir()?;
-//! let host = Host::probe(wal_dir.path());
+//! let host = Host::probe(wal_dir.path(), None);
 //!
 //! // With no I/O backend requested, `decide` falls back to epoll instead of failing.
 //! let profile = decide(&host, None)?;

@@ -56,10 +56,15 @@ pub struct Host {
 impl Host {
     /// Runs all probes, using the existing WAL directory `log_dir` for those that concern the disk. It blocks
     /// for about 10 ms.
-    pub fn probe(log_dir: &Path) -> Host {
+    ///
+    /// io_uring is not tried if the `requested` backend is epoll, because a system call filter may kill the process for it.
+    pub fn probe(log_dir: &Path, requested: Option<IoBackendKind>) -> Host {
         let direct_unit = direct::unit(log_dir);
         Host {
-            io_uring: ring::allowed(),
+            io_uring: match requested {
+                Some(IoBackendKind::Epoll) => Err(ProbeError("io_uring has not been tried".to_owned())),
+                Some(IoBackendKind::IoUring) | None => ring::allowed(),
+            },
             memlock_bytes: limits::memlock_bytes(),
             open_files: limits::open_files(),
             file_system: FileSystem::of(log_dir),

@@ -42,7 +42,7 @@ pub(super) struct IoBackend {
 impl IoBackend {
     /// Probes the host, selects the backend, and warns if io_uring or direct I/O is not available.
     pub(super) fn select(config: &Config, dir: &DataDir, log: &Logger) -> Result<IoBackend, RunError> {
-        let mut host = profile::Host::probe(dir.wal_dir());
+        let mut host = profile::Host::probe(dir.wal_dir(), config.io_backend);
         let decide = |host: &profile::Host| {
             profile::decide(host, config.io_backend).map_err(|error| RunError::UringUnavailable(error.0))
         };

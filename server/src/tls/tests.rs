@@ -118,7 +118,7 @@ fn on_both_io_backends(test: impl AsyncFn(Runtime, (TlsFiles, TlsConfigs), &Logg
     let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
     for backend in [IoBackendKind::Epoll, IoBackendKind::IoUring] {
         // Some hosts do not allow io_uring.
-        if profile::decide(&profile::Host::probe(dir.path()), Some(backend)).is_err() {
+        if profile::decide(&profile::Host::probe(dir.path(), None), Some(backend)).is_err() {
             continue;
         }
         let runtime = if backend == IoBackendKind::IoUring { Runtime::Uring } else { Runtime::Epoll };
