@@ -188,7 +188,8 @@ enum Command {
     /// how many more members the cluster can lose.
     ///
     /// With --can-stop, the exit status is 0 only if the other members keep a quorum of voters that
-    /// are connected, caught up, and neither stuck nor repairing. An alarm does not count.
+    /// are connected, caught up, and neither stuck nor repairing. An alarm does not count. The
+    /// member's own TLS files must also be usable.
     ///
     /// With --web, the command instead serves the members' status pages to a browser on this host,
     /// until you press Ctrl-C. It prints a secret URL, which gives read-only access to those pages

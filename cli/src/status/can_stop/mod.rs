@@ -83,8 +83,12 @@ async fn ask(client: &Client, name: &str) -> (Verdict, Vec<String>) {
     };
     let confirmations = confirm_all(client, &mut survey, target).await;
     let stopping = survey.members.iter().filter(|report| report.member.id == target);
-    let warnings = stopping.flat_map(|report| survey.tls_problems(report)).collect();
-    (verdict::decide(&survey, &confirmations, target), warnings)
+    let mut warnings: Vec<_> = stopping.flat_map(|report| survey.tls_problems(report)).collect();
+    let verdict = verdict::decide(&survey, &confirmations, target);
+    if let Err(refusal) = &verdict {
+        warnings.retain(|warning| !refusal.reasons.contains(warning));
+    }
+    (verdict, warnings)
 }
 
 /// Asks the voters other than `target` to confirm that they are up to date, and renews their statuses in `survey`.

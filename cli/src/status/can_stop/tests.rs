@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use engine::replica::{Condition, StuckCause};
 use net::pb::etcdserverpb::{Member, StatusResponse};
+use net::status::HealthSummary;
 use raft::{ConfChange, ConfChangeOp, Config, EntryKind, MemberId, Raft, Restored};
 use rand_pcg::Pcg32;
 use rand_pcg::rand_core::Rng as _;
@@ -299,6 +300,17 @@ fn alarm_is_no_reason_to_refuse_and_etcd_gets_a_caveat() {
     assert!(decide(&survey, &confirmations, 1).unwrap().contains("etcd does not report"));
     survey.members[2].is_of_other_founding = true;
     assert!(decide(&survey, &confirmations, 3).is_err());
+}
+
+#[test]
+fn member_with_unusable_tls_files_must_not_stop_but_counts_for_the_others() {
+    let (mut survey, confirmations) = Cluster::new(3, false, 0).observe();
+    survey.members[1].summary =
+        Some(HealthSummary { is_tls_reload_failing: true, ..HealthSummary::default() });
+    let refusal = decide(&survey, &confirmations, 2).unwrap_err();
+    assert!(refusal.can_change, "{refusal:?}");
+    assert!(refusal.reasons[0].starts_with("Member m2 cannot reload its TLS files"), "{refusal:?}");
+    assert!([1, 3].into_iter().all(|other| decide(&survey, &confirmations, other).is_ok()));
 }
 
 #[test]

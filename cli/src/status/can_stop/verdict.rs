@@ -3,6 +3,8 @@
 //! The voters that remain must contain a quorum whose members are all up to date, neither stuck nor repairing, and connected
 //! to each other. A count would not do. Two followers that reach only the leader are both healthy, but elect nobody once it
 //! has stopped. Alarms are no reason to refuse, because their remedies need restarts.
+//!
+//! A member whose TLS files are unusable must not stop either, because the only working copy is in its memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,6 +76,10 @@ pub(super) fn find<'a>(survey: &'a Survey, name: &str) -> Result<&'a MemberRepor
 /// Decides whether the member with the ID `target` can stop.
 pub(super) fn decide(survey: &Survey, confirmations: &Confirmations, target: u64) -> Verdict {
     let refuse = |reasons| Err(Refusal { reasons, can_change: true });
+    let stopping = survey.members.iter().find(|report| report.member.id == target);
+    if let Some(report) = stopping.filter(|report| report.is_tls_reload_failing()) {
+        return refuse(vec![report.describe_tls_reload()]);
+    }
     if survey.is_split() {
         return refuse(vec![
             "The members do not form one cluster. Run `kontiki status` for the details.".into(),
