@@ -27,7 +27,8 @@ impl fmt::Display for Advice {
             Advice::Repair => f.write_str(
                 "Start a member that is only stopped. If it is running, read its log, because it\n\
                  may be catching up. If its data is lost or damaged, follow \"Repair a member\" in\n\
-                 the disaster recovery guide.",
+                 the disaster recovery guide. If its host is gone for good, replace or remove it\n\
+                 as in the membership guide.",
             ),
             Advice::StartOrRestore => write!(
                 f,

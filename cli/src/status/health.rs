@@ -346,6 +346,14 @@ impl Survey {
                     ));
                 }
                 Err(_) if impairment.is_some() => {}
+                // A cluster is founded without learners, so this one was added to the cluster as it is now.
+                Err(reason @ NoStatus::NoUrl(NoClientUrl::NotStarted)) if report.member.is_learner => {
+                    problems.push(format!(
+                        "Member {name} is unstarted: {reason}\n\
+                         Start this learner, or remove it with `etcdctl member remove {:x}`.",
+                        report.member.id
+                    ));
+                }
                 // Members that have started empty know nothing of the others either.
                 Err(reason @ NoStatus::NoUrl(NoClientUrl::NotStarted)) => problems.push(format!(
                     "Member {name} is unstarted: {reason}\n\
@@ -452,6 +460,8 @@ mod tests {
         survey.members[2].status = Err(NoStatus::NoUrl(NoClientUrl::NotStarted));
         assert!(first_lines(&survey)[0].ends_with("has not started yet or cannot join; read its log"));
         assert!(survey.problems()[0].contains("the others may have started empty"));
+        survey.members[2].member.is_learner = true;
+        assert!(survey.problems()[0].ends_with("remove it with `etcdctl member remove 3`."));
     }
 
     #[test]
