@@ -66,6 +66,20 @@ impl From<JoinError> for StartupError {
     }
 }
 
+/// Describes a failed request to `url`. A member that drops the connection gives no reason, so the likely one is added.
+fn explain(url: &str, error: &PeerRequestError) -> String {
+    match error {
+        PeerRequestError::Request(client::Error::Http(_)) if url.starts_with("https:") => format!(
+            "{error}; that member may have rejected this one's peer certificate. Check its CA and its addresses, and \
+             that --peer-cert-allowed-cn or --peer-cert-allowed-hostname allows it on all members"
+        ),
+        PeerRequestError::Request(client::Error::Http(_)) if url.starts_with("http:") => {
+            format!("{error}; if that member uses TLS, its URL in --kontiki-join must begin with https://")
+        }
+        _ => error.to_string(),
+    }
+}
+
 /// Logs each new status of a join, and repeats one that lasts.
 pub(super) struct JoinLog {
     log: Logger,
@@ -82,7 +96,7 @@ impl JoinLog {
     pub(super) fn on_failure(&mut self, now: Instant, url: &str, error: &PeerRequestError) {
         if self.failures.check(now, url.to_owned()).is_some() {
             self.log
-                .warn("joining: cannot ask a member", &[("peer-url", &url), ("error", &error.to_string())]);
+                .warn("joining: cannot ask a member", &[("peer-url", &url), ("error", &explain(url, error))]);
         }
     }
 
@@ -169,5 +183,19 @@ impl JoinLog {
                 &[],
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_dropped_connection_is_blamed_on_tls() {
+        let dropped = PeerRequestError::Request(client::Error::Http("closed".into()));
+        assert!(explain("https://a:1", &dropped).contains("--peer-cert-allowed-cn"));
+        assert!(explain("http://a:1", &dropped).ends_with("must begin with https://"));
+        let silent = PeerRequestError::Request(client::Error::Timeout(Duration::ZERO));
+        assert_eq!(explain("https://a:1", &silent), silent.to_string());
     }
 }
