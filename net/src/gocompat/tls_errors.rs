@@ -78,7 +78,9 @@ fn certificate(error: &CertificateError) -> String {
         }
         CertificateError::BadEncoding => "malformed certificate".to_owned(),
         CertificateError::BadSignature => {
-            "invalid signature, or an RSA key with fewer than 2048 or more than 8192 bits".to_owned()
+            "invalid signature, as from another CA that has the name of a trusted one, or an RSA key with fewer than \
+             2048 or more than 8192 bits"
+                .to_owned()
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { .. } => {
             "cannot verify signature: insecure or unsupported algorithm, such as SHA-1".to_owned()

@@ -78,7 +78,7 @@ pub enum CaBundleError {
     #[error("x509: {0}")]
     Certificate(Rejection),
     /// The bundle has no certificates.
-    #[error("the CA bundle contains no PEM certificate")]
+    #[error("the CA bundle contains no PEM certificate; convert it if it is UTF-16, DER or PKCS #7")]
     Empty,
 }
 

@@ -266,7 +266,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Path of the revocation list for client certificates, in DER or PEM format. In a configuration \
              file, use the key crl-file under client-transport-security."),
         define("client-cert-allowed-hostname", List, "", Supported,
-            "Comma-separated host names. A client certificate must be valid for one of them."),
+            "Comma-separated host names. A client certificate must be valid for one of them. As in etcd, a name is \
+             not a pattern: a wildcard allows only a certificate with the same wildcard."),
         define("trusted-ca-file", Text, "", Supported,
             "Path of the CA certificates that verify clients. Setting this flag makes client certificates \
              mandatory."),
@@ -293,7 +294,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("peer-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. Another member's certificate must have one of them."),
         define("peer-cert-allowed-hostname", List, "", Supported,
-            "Comma-separated host names. Another member's certificate must be valid for one of them."),
+            "Comma-separated host names. Another member's certificate must be valid for one of them. As in etcd, a name is \
+             not a pattern: a wildcard allows only a certificate with the same wildcard."),
         define("peer-auto-tls", Bool, "false", Supported,
             "Encrypt peer traffic with a self-signed certificate that is generated in the data directory. \
              Members are not authenticated. The flag is ignored if --peer-cert-file is set."),
