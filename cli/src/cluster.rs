@@ -497,6 +497,7 @@ mod tests {
             members: vec![MemberHealth { member_id: 7, ..MemberHealth::default() }],
             process_id: 1,
             founding_id: 2,
+            durable_index: Some(0),
         };
         let both =
             StatusWithHealth::decode(&[status.encode_to_vec(), health.encode_to_vec()].concat()[..]).unwrap();

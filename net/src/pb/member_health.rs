@@ -27,6 +27,9 @@ pub struct HealthResponse {
     /// The identifier of the cluster's [`founding`](super::founding), which may be provisional, or 0 if it is unknown.
     #[prost(fixed64, tag = "1003")]
     pub founding_id: u64,
+    /// The index of the last Raft entry that the responding member has on its disk. It may have applied later ones.
+    #[prost(uint64, optional, tag = "1004")]
+    pub durable_index: Option<u64>,
 }
 
 /// The health that one member has reported about itself.

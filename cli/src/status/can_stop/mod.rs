@@ -10,9 +10,12 @@ mod verdict;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use client::Client;
+use client::{Client, Connection};
 use futures_util::future::join_all;
-use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse};
+use net::pb::etcdserverpb::{
+    AlarmRequest, AlarmResponse, Member, MemberListRequest, MemberListResponse, StatusResponse,
+};
+use net::pb::member_health::HealthResponse;
 use serde_json::json;
 
 use super::layout::{list, wrap};
@@ -24,6 +27,12 @@ use verdict::{Confirmations, Refusal, Unconfirmed, Verdict};
 
 /// The time between two attempts while the command waits.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The time in which a voter must store the entries that it has applied. By default, a slower member counts as stuck.
+const STORE_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The time between two questions to a voter that has yet to store them.
+const STORE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Prints whether the member `name` can stop. A refusal is final only once `wait` has passed.
 pub(super) async fn run(
@@ -112,6 +121,9 @@ async fn confirm_all(client: &Client, survey: &mut Survey, target: u64) -> Confi
 /// quorum, and has applied all that was committed before. Unlike a comparison of indexes, that also works under load.
 ///
 /// The request is for the list of members, which every user may read, also during an alarm. It must agree with `listed`.
+///
+/// A hung disk shows only when there is something to write. The member is therefore first asked for the alarms, because that
+/// request passes through the Raft log and changes nothing.
 async fn confirm(
     client: &Client,
     report: &mut MemberReport,
@@ -121,10 +133,12 @@ async fn confirm(
     let endpoint = report.endpoint.as_ref().expect("a member that has given its status has an endpoint");
     let mut connection =
         client.connect(endpoint).await.map_err(|error| RequestError::new(endpoint, error))?;
+    let _: AlarmResponse =
+        cluster::call(&mut connection, "/etcdserverpb.Maintenance/Alarm", AlarmRequest::default()).await?;
     let request = MemberListRequest { linearizable: true };
     let current: MemberListResponse =
         cluster::call(&mut connection, "/etcdserverpb.Cluster/MemberList", request).await?;
-    let (status, health) = cluster::member_health(&mut connection).await?;
+    let (status, health) = status_once_stored(&mut connection).await?;
     if status.header.is_none_or(|header| header.member_id != report.member.id) {
         return Err(Unconfirmed::OtherMember);
     }
@@ -136,4 +150,22 @@ async fn confirm(
         return Err(Unconfirmed::OtherMembers);
     }
     if is_behind { Err(Unconfirmed::Behind) } else { Ok(()) }
+}
+
+/// Returns the status of a member as soon as it has stored the entries that it has applied so far.
+///
+/// A Kontiki member applies what the others commit, even if its own disk hangs. etcd does not, and reports no durable index.
+async fn status_once_stored(
+    connection: &mut Connection,
+) -> Result<(StatusResponse, HealthResponse), Unconfirmed> {
+    let (mut status, mut health) = cluster::member_health(connection).await?;
+    let (applied_index, deadline) = (status.raft_applied_index, Instant::now() + STORE_WAIT_MAX);
+    while health.durable_index.is_some_and(|index| index < applied_index) {
+        if Instant::now() >= deadline {
+            return Err(Unconfirmed::NotStored);
+        }
+        tokio::time::sleep(STORE_POLL_INTERVAL).await;
+        (status, health) = cluster::member_health(connection).await?;
+    }
+    Ok((status, health))
 }

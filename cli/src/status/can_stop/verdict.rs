@@ -40,6 +40,8 @@ pub(super) enum Unconfirmed {
     OtherMembers,
     #[error("it has not applied the committed entries")]
     Behind,
+    #[error("it has not written the committed entries to its disk")]
+    NotStored,
 }
 
 impl From<RequestError> for Unconfirmed {

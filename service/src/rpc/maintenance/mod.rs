@@ -85,7 +85,8 @@ pub(super) fn status(
         let members = conditions(replica).into_iter().map(member_health).collect();
         // Each process draws its own seed, which affects nothing but the election timeouts.
         let (process_id, founding_id) = (replica.config().raft.seed, FoundingId::encode(founding));
-        response.extend(HealthResponse { members, process_id, founding_id }.encode_to_vec());
+        let durable_index = Some(raft.durable_index().0);
+        response.extend(HealthResponse { members, process_id, founding_id, durable_index }.encode_to_vec());
     }
     Ok(Action::message(response))
 }
