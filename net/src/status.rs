@@ -196,6 +196,8 @@ pub struct MemberReport {
     pub quota_bytes: Option<u64>,
     /// Whether the member is a learner.
     pub is_learner: bool,
+    /// Whether the member is a learner that `--kontiki-join` has added. While it has that flag, it asks for its own promotion.
+    pub is_joining: bool,
     /// Whether the member is a learner that has caught up. Only the leader knows it.
     pub awaits_promotion: bool,
     /// Whether the reporting member has a connection to this one. It is true for the reporting member itself.

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use engine::error::ApiError;
+use engine::membership::id::is_of_joiner;
+use engine::types::MemberId;
 use net::pb::member_health::StuckReport;
 use net::status::{DataLoss, HealthSummary};
 
@@ -150,6 +152,15 @@ impl MemberReport {
         self.status.as_ref().is_ok_and(|status| status.leader != 0)
     }
 
+    /// Returns whether the member is a learner that `--kontiki-join` has added, and that does not serve. It refuses calls
+    /// until it is a voter, however far it has caught up. One that serves has been restarted without the flag.
+    pub(super) fn is_joining(&self) -> bool {
+        self.member.is_learner
+            && is_of_joiner(MemberId(self.member.id))
+            && !self.has_leader()
+            && !self.is_of_other_founding
+    }
+
     /// Returns what the member has said about itself over HTTP.
     fn own_summary(&self) -> Option<&HealthSummary> {
         match &self.status {
@@ -211,6 +222,7 @@ impl MemberReport {
             _ if self.data_loss().is_some() => "damaged",
             _ if self.is_of_other_founding => "separate",
             _ if matches!(self.refusal(), Some(Impairment::Stuck(_))) => "shedding",
+            _ if self.refusal().is_some() && self.is_joining() => "joining",
             _ if self.refusal().is_some() => "waiting",
             Ok(status) if status.leader == self.member.id => "leader",
             Ok(status) if status.is_learner => "learner",
@@ -333,7 +345,9 @@ impl Survey {
         let mut problems = self.cluster_problems();
         for report in &self.members {
             let (name, impairment) = (report.name(), self.impairment(report));
-            problems.extend(impairment.map(|impairment| impairment.describe(&name)));
+            let is_joining = report.is_joining() && report.status.is_err();
+            let described = impairment.filter(|state| !is_joining || *state != Impairment::CatchingUp);
+            problems.extend(described.map(|impairment| impairment.describe(&name)));
             problems.extend(self.tls_problems(report));
             match &report.status {
                 Err(_) if report.is_of_other_founding => problems.push(format!(
@@ -345,6 +359,7 @@ impl Survey {
                         "Member {name} is catching up, and does not serve clients yet. Do not restart it."
                     ));
                 }
+                Err(_) if is_joining => problems.push(self.describe_join(report)),
                 Err(_) if impairment.is_some() => {}
                 // A cluster is founded without learners, so this one was added to the cluster as it is now.
                 Err(reason @ NoStatus::NoUrl(NoClientUrl::NotStarted)) if report.member.is_learner => {
@@ -391,7 +406,7 @@ impl Survey {
         let is_bad = |report: &MemberReport| {
             let is_recovering =
                 self.impairment(report).is_some() || self.snapshots.contains_key(&report.member.id);
-            !report.has_leader() && !is_recovering && report.role() != "unstarted"
+            !report.has_leader() && !is_recovering && !report.is_joining() && report.role() != "unstarted"
         };
         if self.dispute().is_some() {
             // Its description has the remedies, and neither needs a restore.
@@ -415,7 +430,6 @@ impl Survey {
 mod tests {
     use client::Endpoint;
     use engine::replica::{Condition, StuckCause};
-    use engine::types::MemberId;
     use net::pb::etcdserverpb::{Member, StatusResponse};
     use net::status::{SnapshotReport, StatusReport};
     use service::rpc::health_report::{member_health, stuck_report};

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use net::pb::etcdserverpb::Member;
 use net::status::LAG_WARNING_ENTRIES;
 use net::tls::connected::FaultyClient;
 use net::tls::expiry::ExpiryState;
@@ -24,13 +25,40 @@ impl Survey {
         })
     }
 
-    pub(super) fn describe_learner(&self, learner: &MemberReport) -> String {
-        let is_namesake = |other: &MemberReport| {
-            other.member.name == learner.member.name
-                && other.member.id != learner.member.id
-                && other.member.name != "default"
+    /// Returns the member that `learner` replaces if it is joining, which is the only other one of its name.
+    pub(super) fn namesake(&self, learner: &MemberReport) -> Option<&MemberReport> {
+        let Member { id, name, .. } = &learner.member;
+        let mut namesakes =
+            self.members.iter().filter(|other| other.member.name == *name && other.member.id != *id);
+        namesakes.next().filter(|_| namesakes.next().is_none() && !["default", ""].contains(&name.as_str()))
+    }
+
+    /// Describes a `learner` that [is joining](MemberReport::is_joining). Its promotion is not left to the operator.
+    pub(super) fn describe_join(&self, learner: &MemberReport) -> String {
+        let state = match (&learner.status, self.namesake(learner)) {
+            (Err(reason), _) if self.impairment(learner).is_none() => {
+                format!("It does not respond: {reason}\nStart it if it has stopped.")
+            }
+            (_, Some(old)) if old.has_leader() => format!(
+                "It cannot replace the member {:x} of the same name, which is running. Its log says what to do.",
+                old.member.id
+            ),
+            (_, Some(old)) => format!(
+                "It is to replace the member {:x} of the same name. Its log shows the progress.",
+                old.member.id
+            ),
+            (_, None) => "Its log shows the progress.".to_owned(),
         };
-        let advice = if self.members.iter().any(is_namesake) {
+        format!(
+            "Member {} is joining, and has no vote yet.\n{state}\n\
+             To give up, run `etcdctl member remove {:x}`, and only then stop it.",
+            learner.name(),
+            learner.member.id
+        )
+    }
+
+    pub(super) fn describe_learner(&self, learner: &MemberReport) -> String {
+        let advice = if self.namesake(learner).is_some() {
             "Another member has the same name. Read the learner's log, which says whether it waits to replace that one.".into()
         } else {
             format!(
@@ -122,11 +150,14 @@ fn describe_clients(report: &MemberReport, are_rejected: bool) -> Option<String>
 
 #[cfg(test)]
 mod tests {
-    use net::pb::etcdserverpb::{Member, StatusResponse};
+    use engine::membership::id;
+    use net::pb::etcdserverpb::StatusResponse;
     use net::status::{BackupReport, ReceivedBackup, StatusReport};
     use net::tls::connected::CertificateFault;
 
     use super::*;
+    use crate::cluster::NoClientUrl;
+    use crate::status::survey::NoStatus;
 
     /// Returns `voters` healthy voters, followed by `learners` learners that have caught up.
     fn cluster(voters: u64, learners: u64) -> Survey {
@@ -160,6 +191,34 @@ mod tests {
         let mut survey = cluster(3, 1);
         survey.members[3].member.name = "m2".into();
         assert!(!survey.warnings()[0].contains("promote"), "{:?}", survey.warnings());
+    }
+
+    #[test]
+    fn joining_learner_is_neither_to_be_promoted_nor_repaired() {
+        let id = id::of_joiner(&[], 0).0;
+        for (name, is_running, old_is_running, expected) in [
+            ("m4", true, true, "Its log shows the progress."),
+            ("m3", true, false, "It is to replace the member 3 of the same name."),
+            ("m3", true, true, "It cannot replace the member 3 of the same name, which is running."),
+            ("m3", false, true, "It does not respond"),
+            ("", false, true, "It does not respond"),
+        ] {
+            let mut survey = cluster(3, 0);
+            if !old_is_running {
+                survey.members[2].status = Err(NoStatus::Withheld);
+            }
+            let member = Member { id, name: name.into(), is_learner: true, ..Member::default() };
+            let reason =
+                if is_running { NoStatus::Withheld } else { NoStatus::NoUrl(NoClientUrl::NotStarted) };
+            let summary = is_running.then(|| StatusReport { is_starting: true, ..Default::default() }.into());
+            survey.members.push(MemberReport { summary, ..MemberReport::new(member, None, Err(reason)) });
+            let problems = survey.problems();
+            assert_eq!(problems.len(), 1 + usize::from(!old_is_running), "{problems:?}");
+            let text = problems.last().unwrap();
+            assert!(text.contains(expected) && text.contains(&format!("remove {id:x}`")), "{text}");
+            assert_eq!(survey.members[3].role() == "joining", is_running);
+            assert_eq!((survey.advice().is_none(), survey.warnings().len()), (old_is_running, 0));
+        }
     }
 
     #[test]

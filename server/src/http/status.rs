@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use engine::membership::id::is_of_joiner;
 use engine::replica::{Condition, Direction, StuckCause, TransferProgress, dispute_advice};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId};
@@ -254,6 +255,7 @@ fn member_report(member: &Member, status: &ReplicaStatus, summary: &MetricsSumma
         http_url: None,
         quota_bytes: None,
         is_learner: member.is_learner,
+        is_joining: member.is_learner && is_of_joiner(member.id),
         awaits_promotion: status.learners_awaiting_promotion().any(|id| id == member.id),
         is_connected: member.id == status.member_id || summary.connected_peers.contains(&hex(member.id)),
         is_inactive: status.inactive_followers.contains(&member.id),

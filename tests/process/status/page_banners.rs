@@ -55,6 +55,7 @@ fn page_has_a_banner_for_each_state() -> Result<()> {
         ),
         ("/store/size_bytes".into(), (quota * 7 / 8).into(), "87% of the quota is used."),
         ("/store/needs_compaction".into(), true.into(), "The history is not being compacted"),
+        (format!("{follower}/is_joining"), true.into(), "is joining, and has no vote yet."),
         (format!("{follower}/lag_entries"), 10_000.into(), "is behind."),
         (format!("{follower}/snapshot"), snapshot(false), "is receiving a snapshot."),
         (format!("{follower}/snapshot"), snapshot(true), "a snapshot that has stalled."),

@@ -260,6 +260,21 @@ fn any_member_of_a_healthy_cluster_can_stop_unless_the_quorum_needs_all_voters()
 }
 
 #[test]
+fn joining_learner_can_stop_only_if_it_could_as_a_voter() {
+    let id = engine::membership::id::of_joiner(&[], 0).0;
+    for (voters, is_one_stopped, name, can_stop) in
+        [(1, false, "new", false), (2, false, "new", true), (3, true, "new", false), (3, true, "m3", true)]
+    {
+        let mut cluster = Cluster::new(voters, false, 0);
+        cluster.faults.extend(is_one_stopped.then_some((3, Fault::Stopped)));
+        let (mut survey, confirmations) = cluster.observe();
+        let member = Member { id, name: name.into(), is_learner: true, ..Member::default() };
+        survey.members.push(MemberReport::new(member, None, Err(NoStatus::Withheld)));
+        assert_eq!(decide(&survey, &confirmations, id).is_ok(), can_stop, "{name} beside {voters} voters");
+    }
+}
+
+#[test]
 fn with_one_faulty_voter_of_three_only_that_one_can_stop() {
     for (fault, reason) in [
         (Fault::Stopped, "m3 is"),

@@ -90,7 +90,12 @@ pub(super) fn decide(survey: &Survey, confirmations: &Confirmations, target: u64
     if let Some(dispute) = survey.dispute() {
         return refuse(vec![dispute]);
     }
-    let voters = survey.voters();
+    // A joining learner can get its vote between this answer and its stop. One that replaces a voter adds none.
+    let joiner = survey.members.iter().find(|report| {
+        report.member.id == target && report.is_joining() && survey.namesake(report).is_none()
+    });
+    let mut voters = survey.voters();
+    voters.total += u64::from(joiner.is_some());
     let (quorum, total) = (voters.quorum() as usize, counted(voters.total, "voter"));
     let others =
         survey.members.iter().filter(|report| !report.member.is_learner && report.member.id != target);
@@ -127,6 +132,8 @@ pub(super) fn decide(survey: &Survey, confirmations: &Confirmations, target: u64
         faults.extend(missing_links(&working));
         format!("Without it, no {quorum} working voters are connected to each other, as a quorum must be.")
     };
+    faults
+        .extend(joiner.map(|report| format!("Member {} is joining, and counts as a voter.", report.name())));
     let learners = survey.unpromoted_learners().filter(|report| report.member.id != target);
     faults.extend(learners.map(|learner| survey.describe_learner(learner)));
     refuse([vec![headline], faults].concat())

@@ -118,7 +118,10 @@ function riskFindings(report) {
   // Only the leader knows whether a learner has caught up.
   const isFollower = raft.leader_id && raft.leader_id !== report.member_id;
   const learners = members.filter(member => isFollower ? member.is_learner && member.is_connected : member.awaits_promotion);
-  for (const { id, name, awaits_promotion } of learners) {
+  for (const { id } of members.filter(member => member.is_joining)) {
+    found.push(['warning', `${nameOf(report, id)} is joining, and has no vote yet.`, 'If that lasts, run "kontiki status".']);
+  }
+  for (const { id, name, awaits_promotion } of learners.filter(learner => !learner.is_joining)) {
     const hasNamesake = name !== 'default' && members.some(other => other.name === name && other.id !== id);
     const advice = hasNamesake
       ? 'Another member has the same name. Read the log of the learner, which says whether it waits to replace that one.'
