@@ -4,7 +4,8 @@ use anyhow::{Context, Result};
 
 use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
-use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::disk::Disk;
+use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
@@ -63,6 +64,27 @@ fn can_stop_allows_one_member_at_a_time(tools: &Tools, binary: &Binary) -> Resul
     at_all(tools, &cluster, "--user reader:wrong")
         .kontiki("status --can-stop m0 --wait 1h")?
         .fails_with("authentication failed");
+    Ok(())
+}
+
+/// No member of an idle cluster has anything to write, so none knows that its disk hangs.
+#[test]
+#[ignore = "needs root"]
+fn can_stop_finds_a_hung_disk_in_an_idle_cluster() -> Result<()> {
+    network::enter()?;
+    let (tools, scratch) = (Tools::find()?, Scratch::new("can-stop-hung")?);
+    let disk = Disk::mount(&scratch.path().join("m0"))?;
+    let cluster = Cluster::start(&crate::subject::kontiki()?, Network::Loopback, scratch.path(), 3)?;
+    while let leader @ (0 | 2) = cluster.wait_leader()? {
+        cluster.move_leader(leader, 1)?;
+    }
+    let all = at_all(&tools, &cluster, "");
+    all.kontiki("status --can-stop m2 --wait 1m")?.succeeds();
+    let frozen = disk.freeze()?;
+    all.kontiki("status --can-stop m2")?.fails_with("Member m0");
+    all.kontiki("status --can-stop m0 --wait 1m")?.succeeds();
+    drop(frozen);
+    all.kontiki("status --can-stop m2 --wait 1m")?.succeeds();
     Ok(())
 }
 
