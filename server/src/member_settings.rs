@@ -21,16 +21,13 @@ pub(crate) struct KnownSettings {
 }
 
 impl KnownSettings {
-    pub(crate) fn new(config: &Config) -> KnownSettings {
+    pub(crate) fn new(config: &Config, quota_bytes: Option<u64>) -> KnownSettings {
         let url = http_url(
             &config.advertise_client_urls,
             &config.listen_client_urls,
             &config.listen_client_http_urls,
         );
-        let own = MemberSettings {
-            quota_bytes: config.quota_backend_bytes.unwrap_or(0),
-            http_url: url.unwrap_or_default(),
-        };
+        let own = MemberSettings { quota_bytes: quota_bytes.unwrap_or(0), http_url: url.unwrap_or_default() };
         KnownSettings { own, peers: Mutex::default() }
     }
 

@@ -47,7 +47,11 @@ fn panic_of_the_io_uring_runtime_selects_epoll_or_is_refused() {
 fn server_fits_into_an_address_space_limit() {
     let start = |gib: u64| start_after(&format!("ulimit -v {}", gib << 20), &["--kontiki-threads=8"]);
     assert!(!start(16).unwrap().log.contains("lowered the storage quota"));
-    assert!(start(2).unwrap().log.contains("lowered the storage quota"));
+    let limited = start(2).unwrap();
+    let warning = limited.log.lines().find(|line| line.contains("lowered the storage quota")).unwrap();
+    let (_, rest) = warning.split_once(r#""quota-backend-bytes":"#).unwrap();
+    let (quota, status) = (rest.split(',').next().unwrap(), limited.post("/v3/maintenance/status", "{}"));
+    assert!(status.contains(&format!(r#""dbSizeQuota":"{quota}""#)), "{warning}\n{status}");
     assert_refused(start(1), "LimitAS=");
 }
 

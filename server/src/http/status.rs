@@ -50,8 +50,8 @@ pub(crate) struct StatusSource {
 }
 
 impl StatusSource {
-    /// Describes a member that is starting now.
-    pub(crate) fn new(config: &Config, io_backend: IoBackendKind) -> StatusSource {
+    /// Describes a member that is starting now, and enforces `quota_bytes`.
+    pub(crate) fn new(config: &Config, quota_bytes: Option<u64>, io_backend: IoBackendKind) -> StatusSource {
         StatusSource {
             name: config.name.clone(),
             etcd_version: config.etcd_version,
@@ -63,7 +63,7 @@ impl StatusSource {
             certificates: Mutex::default(),
             tls_reload_errors: Mutex::default(),
             faulty_clients: Mutex::default(),
-            settings: Arc::new(KnownSettings::new(config)),
+            settings: Arc::new(KnownSettings::new(config, quota_bytes)),
             has_http_listeners: !config.listen_client_http_urls.is_empty(),
             needs_compaction: AtomicBool::new(false),
             key_prefix_depth: config.key_prefix_depth,

@@ -78,6 +78,7 @@ pub(super) async fn serve(
             .map_err(RunError::DisconnectorThread)?,
         dispatcher: dispatcher_config(
             config,
+            limits.quota_bytes,
             credentials.jwt,
             Arc::new(client_memory(config, index_bytes, log)),
         ),
@@ -98,7 +99,7 @@ pub(super) async fn serve(
             gateway_request_bytes_max: gateway_request_bytes_max(config),
             join: JoinPolicy::new(config),
             loopback: Arc::new(loopback_policy(config)),
-            status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
+            status: Arc::new(StatusSource::new(config, limits.quota_bytes, backend.profile.io_backend.value)),
             timeouts: ProbeTimeouts { stuck: limits.stuck_timeout(), request: limits.request_timeout },
         },
         connection_budget: ConnectionBudget::new(descriptors.clients, client_threads),

@@ -226,8 +226,10 @@ fn default_client_memory(limits: MemoryLimits, index_bytes: u64) -> (u64, &'stat
     }
 }
 
+/// Returns the settings of the service layer. `quota_bytes` is the replica's quota, which may be below the configured one.
 pub(super) fn dispatcher_config(
     config: &Config,
+    quota_bytes: Option<u64>,
     jwt: Option<Arc<Jwt>>,
     client_memory: Arc<service::ClientMemory>,
 ) -> service::Config {
@@ -246,7 +248,7 @@ pub(super) fn dispatcher_config(
         txn_ops_max: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
         range_chunk_bytes: config.max_request_bytes,
         etcd_version: config.etcd_version,
-        quota_bytes: config.quota_backend_bytes.map_or(0, |bytes| bytes as i64),
+        quota_bytes: quota_bytes.map_or(0, |bytes| bytes as i64),
         clock: wall_clock(),
         watch: WatchConfig {
             progress_interval: config.watch_progress_notify_interval,
