@@ -183,6 +183,19 @@ fn only_a_valid_peer_with_a_free_name_joins_and_is_ready_as_a_voter() -> Result<
 }
 
 #[test]
+fn waiting_joiner_picks_up_a_corrected_certificate() -> Result<()> {
+    let pki = Pki::new();
+    let mut hosts = vec![pki.found()?];
+    hosts.push(pki.launch_with("m1", &hosts, &pki.revoked)?);
+    assert_logs(&hosts[1].server, "cannot ask a member");
+    let data_dir = hosts[1].server.site().data_dir();
+    let dir = data_dir.parent().context("the data directory has no parent")?;
+    pki.peers.issue("member", &["127.0.0.1"]).write(dir, "peer-own")?;
+    hosts[1].wait_ready()?;
+    pki.assert_voters(&hosts)
+}
+
+#[test]
 fn cluster_with_logins_takes_only_listed_members_without_a_peer_certificate() -> Result<()> {
     let first = Server::start(&subject::kontiki()?, &["--kontiki-audit-log=stderr"])?;
     let mut client = Client::open(first.client())?;

@@ -91,7 +91,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let state = inspect_data_dir(config, log)?;
     let is_initialized = matches!(state, DirState::Initialized(_) | DirState::Etcd);
     config.log_start(log, is_initialized);
-    let credentials = load_credentials(config, log)?;
+    let mut credentials = load_credentials(config, log)?;
     let client = bind_clients(&config.listen_client_urls, config)?;
     let client_http = bind_clients(&config.listen_client_http_urls, config)?;
 
@@ -124,7 +124,7 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
         (None, Vec::new())
     } else {
         let found = match &mut join {
-            Some(join) => join.enter(config, peer_tls),
+            Some(join) => join.enter(config, credentials.peer_tls.as_mut()),
             None => bootstrap(config, peer_tls, inherited_listing(), log),
         };
         let (identity, members) = found.map_err(RunError::Bootstrap)?;

@@ -137,7 +137,7 @@ impl TlsFiles {
     /// Reloads the files if they have changed, or if the last reload failed.
     ///
     /// Returns `None` if there is nothing to report. An error is returned only once, and only if it persists.
-    pub(super) fn reload_if_changed(&mut self) -> Option<Result<TlsConfigs, TlsError>> {
+    pub(crate) fn reload_if_changed(&mut self) -> Option<Result<TlsConfigs, TlsError>> {
         // The metadata is read first, so a file that changes during the reload is read again next time.
         let stamps = self.read_stamps();
         if stamps == self.stamps && self.failures == 0 {

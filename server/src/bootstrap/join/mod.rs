@@ -24,7 +24,7 @@ use crate::config::Config;
 use crate::config::flags::StartupError;
 use crate::context::ThreadContext;
 use crate::telemetry::logging::Logger;
-use crate::tls::{SharedConfigs, TlsConfigs};
+use crate::tls::{SharedConfigs, TlsConfigs, TlsFiles};
 use report::{JoinError, JoinLog};
 
 /// The least time that a request may take. Two election timeouts apply if they are longer.
@@ -74,6 +74,8 @@ impl Join {
     /// Blocks until the cluster lists this member, which has no data. The result is that of
     /// [`bootstrap`](super::bootstrap).
     ///
+    /// `tls` is reloaded when its files change, because the wait may last until a certificate has been corrected.
+    ///
     /// After a conflict, the call never returns. A supervisor would take an exit as a reason to try again.
     ///
     /// # Errors
@@ -82,10 +84,18 @@ impl Join {
     pub(crate) fn enter(
         &mut self,
         config: &Config,
-        tls: Option<&TlsConfigs>,
+        mut tls: Option<&mut (TlsFiles, TlsConfigs)>,
     ) -> Result<(Identity, Vec<Member>), StartupError> {
         check_flags(config)?;
         loop {
+            let tls = tls.as_deref_mut().map(|(files, configs)| {
+                match files.reload_if_changed() {
+                    None => {}
+                    Some(Ok(reloaded)) => *configs = reloaded,
+                    Some(Err(error)) => self.log.on_reload_failure(&error),
+                }
+                &*configs
+            });
             let (url, request) = self.joiner.request(Instant::now());
             let outcome = ask(&url, request, self.timeout, tls);
             if matches!(outcome, Err(PeerRequestError::Etcd)) {

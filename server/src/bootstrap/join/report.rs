@@ -10,6 +10,7 @@ use crate::bootstrap::error::PeerRequestError;
 use crate::config::flags::StartupError;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::rate_limit::LogRateLimiter;
+use crate::tls::TlsError;
 
 /// Time between two messages about the same status.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -98,6 +99,11 @@ impl JoinLog {
             self.log
                 .warn("joining: cannot ask a member", &[("peer-url", &url), ("error", &explain(url, error))]);
         }
+    }
+
+    pub(super) fn on_reload_failure(&self, error: &TlsError) {
+        let message = "failed to reload the TLS files; new connections still use the previous ones";
+        self.log.warn(message, &[("error", &error.to_string())]);
     }
 
     pub(super) fn on_listed(&self, cluster: u64, local: &Member) {
