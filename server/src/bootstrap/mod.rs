@@ -126,7 +126,9 @@ pub fn identity_for_restore(config: &Config) -> Result<Identity, StartupError> {
 /// must not found a cluster also fails if it has no other member to ask, or if its data is in another directory.
 pub fn check_first_start(config: &Config, log: &Logger) -> Result<bool, StartupError> {
     if !config.join_urls.is_empty() {
-        return join::check_flags(config).map(|()| false);
+        join::check_flags(config)?;
+        let misplaced = Prohibition::of_misplaced_data(config);
+        return misplaced.map_or(Ok(false), |prohibition| Err(startup_error(config, &prohibition.into())));
     }
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let io = BootstrapIo {

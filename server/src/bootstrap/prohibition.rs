@@ -86,6 +86,12 @@ impl Prohibition {
         Prohibition::of_marker(config.no_new_cluster_file.clone()?, &config.data_dir)
     }
 
+    /// Returns the prohibition that applies to a member with `config`, if it shows that the data is in another directory.
+    pub(super) fn of_misplaced_data(config: &Config) -> Option<Prohibition> {
+        Prohibition::find(config)
+            .filter(|found| matches!(found, Prohibition::DataDir(_) | Prohibition::IgnoredDataDir { .. }))
+    }
+
     fn of_marker(marker: PathBuf, data_dir: &Path) -> Option<Prohibition> {
         match marker.symlink_metadata() {
             Ok(_) => Some(Prohibition::Marker { data_dir: data_dir.to_owned(), marker }),

@@ -386,6 +386,21 @@ fn prohibition_forbids_beginning_or_completing_a_founding() {
 }
 
 #[test]
+fn check_of_a_joiner_fails_only_if_its_data_is_elsewhere() {
+    let dir = tempfile::tempdir().unwrap();
+    let join_urls = load("--kontiki-join=http://127.0.0.1:1", &[], "").join_urls;
+    for (mut config, cause) in prohibited_configs(dir.path()) {
+        config.join_urls.clone_from(&join_urls);
+        let is_misplaced =
+            ["lengthened", "its subdirectory", "the variable ETCD_DATA_DIR", "data_dir"].contains(&&*cause);
+        match check_first_start(&config, &no_log()) {
+            Ok(may_found) => assert!(!may_found && !is_misplaced, "{cause}"),
+            Err(failure) => assert!(is_misplaced && failure.error().contains(&cause), "{}", failure.error()),
+        }
+    }
+}
+
+#[test]
 fn prohibition_allows_a_repair_a_join_and_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let founder = plan_without_peers(B).unwrap();

@@ -19,6 +19,7 @@ use net::gocompat::url::Url;
 use service::http::join::{JOIN_PATH, decode_response, encode_request};
 
 use super::error::{InvalidUrl, PeerRequestError};
+use super::prohibition::Prohibition;
 use super::remote::{self, PeerClient};
 use crate::config::Config;
 use crate::config::flags::StartupError;
@@ -87,6 +88,9 @@ impl Join {
         mut tls: Option<&mut (TlsFiles, TlsConfigs)>,
     ) -> Result<(Identity, Vec<Member>), StartupError> {
         check_flags(config)?;
+        if let Some(prohibition) = Prohibition::of_misplaced_data(config) {
+            self.log.on_misplaced_data(&prohibition);
+        }
         loop {
             let tls = tls.as_deref_mut().map(|(files, configs)| {
                 match files.reload_if_changed() {
@@ -136,7 +140,7 @@ impl Join {
             match self.ask_in_background(context, tls.as_ref()).await {
                 JoinAction::Ask | JoinAction::Start { .. } => {}
                 JoinAction::Pause(status, pause) => {
-                    if matches!(status, JoinStatus::Step(_)) {
+                    if matches!(status, JoinStatus::Step(_) | JoinStatus::Declined(_)) {
                         was_learner = true;
                         // A join can take long, and clients are better served by another member.
                         context.state.borrow_mut().store.set_startup_phase(StartupPhase::Waiting);

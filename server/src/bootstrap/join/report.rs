@@ -7,6 +7,7 @@ use engine::membership::join::{JoinDecline, JoinStatus, JoinStep};
 use engine::types::Member;
 
 use crate::bootstrap::error::PeerRequestError;
+use crate::bootstrap::prohibition::Prohibition;
 use crate::config::flags::StartupError;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::rate_limit::LogRateLimiter;
@@ -99,6 +100,11 @@ impl JoinLog {
             self.log
                 .warn("joining: cannot ask a member", &[("peer-url", &url), ("error", &explain(url, error))]);
         }
+    }
+
+    pub(super) fn on_misplaced_data(&self, prohibition: &Prohibition) {
+        let message = "joining without data, although this host has the data of a member; check --data-dir";
+        self.log.warn(message, &[("error", &prohibition.to_string())]);
     }
 
     pub(super) fn on_reload_failure(&self, error: &TlsError) {
