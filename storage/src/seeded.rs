@@ -271,4 +271,6 @@ raft::seeded_bugs! {
     ShedWithoutGoAway,
     /// A member that sheds its clients leaves their watch and renewal streams open.
     KeepStreamsWhileShedding,
+    /// A joiner replaces the member of the same name although the leader has heard that member.
+    ReplaceHeardMember,
 }

@@ -11,6 +11,7 @@ use crate::cluster;
 use crate::directed::{self, Scenario};
 use crate::fairness;
 use crate::faults;
+use crate::joins;
 use crate::links;
 use crate::liveness;
 use crate::operator;
@@ -89,6 +90,9 @@ const LINK_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::CountFailedDialAsLoss),
     SeededBug::Engine(Bug::MoveLaneToNewestSocket),
 ];
+
+/// Bugs that only have an effect while a host joins by itself.
+const JOIN_BUGS: &[SeededBug] = &[SeededBug::Engine(Bug::ReplaceHeardMember)];
 
 /// Bugs that only have an effect while a fault stays in place, or while a cluster is slow.
 const LIVENESS_BUGS: &[SeededBug] = &[
@@ -192,7 +196,7 @@ impl SeededBug {
     pub fn needs_cluster(self) -> bool {
         match self {
             _ if SLOW_LINK_BUGS.contains(&self) || LINK_BUGS.contains(&self) => true,
-            _ if LIVENESS_BUGS.contains(&self) => true,
+            _ if LIVENESS_BUGS.contains(&self) || JOIN_BUGS.contains(&self) => true,
             SeededBug::Engine(bug) => {
                 CLUSTER_ONLY_BUGS.contains(&bug) || OPERATOR_BUGS.contains(&self) || self.scenario().is_some()
             }
@@ -273,6 +277,7 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("reported as lost on a healthy lane", "healthy lanes lose nothing"),
     ("off an open socket", "a lane keeps its order"),
     ("a client of a real member", "clients are served"),
+    ("the leader must not propose", "joins remove only silent members"),
     ("a twin has served", "twins serve nothing"),
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),
@@ -348,6 +353,8 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
         try_links_seed
     } else if bug == SeededBug::Engine(Bug::NewestIncarnationWins) {
         try_twins_seed
+    } else if JOIN_BUGS.contains(&bug) {
+        try_joins_seed
     } else if LIVENESS_BUGS.contains(&bug) {
         try_liveness_seed
     } else if bug.needs_cluster() {
@@ -397,6 +404,11 @@ fn try_links_seed(seed: u64) -> Option<Detection> {
 fn try_twins_seed(seed: u64) -> Option<Detection> {
     let message = links::twins::run(seed, &mut Trace::default()).err()?;
     Some(Detection { case: format!("twins {seed}"), message })
+}
+
+fn try_joins_seed(seed: u64) -> Option<Detection> {
+    let message = joins::run(seed, &mut Trace::default()).err()?;
+    Some(Detection { case: format!("joins {seed}"), message })
 }
 
 fn try_liveness_seed(seed: u64) -> Option<Detection> {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId, Term};
+use storage::seeded;
 
 use crate::membership::guards::PeerHealth;
 use crate::membership::join::{JOIN_SILENCE, JoinRequest, JoinStep};
@@ -210,7 +211,8 @@ impl JoinRules<'_> {
     /// Returns the member that the joiner replaces, if there is one. Fails unless that has been silent for long enough.
     fn replaced_member(&self, request: &JoinRequest) -> Result<Option<&Member>, JoinStep> {
         let Some(old) = self.namesake(&request.name, request.member) else { return Ok(None) };
-        let heard_at = self.peers.liveness().heard_at(self.now, old.id);
+        let mut heard_at = self.peers.liveness().heard_at(self.now, old.id);
+        seeded!(ReplaceHeardMember, heard_at = None);
         // The last messages of a member that was stopped just before the join may still have been on their way.
         let delay_max = self.shared.config.election_timeout();
         if heard_at.is_some_and(|at| self.now.saturating_duration_since(at) + delay_max < request.age) {
