@@ -179,7 +179,7 @@ fn check_same_store(end: Option<ChainEnd>, revision: i64, cluster: &Observation)
     Ok(())
 }
 
-/// What is compared of a key.
+/// The fields of a key that are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct KeySummary {
     value: ValueDigest,

@@ -18,7 +18,7 @@ use super::verifier::ClientVerifier;
 /// Maximum number of chains that one [`ConnectedClients::check`] verifies. The others wait for the next call.
 const VERIFICATIONS_MAX: usize = 500;
 
-/// What is wrong with the certificate of a connected client, in descending order of urgency.
+/// The faults that the certificate of a connected client can have, in descending order of urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CertificateFault {
@@ -52,7 +52,7 @@ impl CertificateFault {
 /// The open connections from one address with one certificate that needs attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultyClient {
-    /// What is wrong with the certificate.
+    /// The fault of the certificate.
     pub fault: CertificateFault,
     /// The subject of the client's certificate, such as `CN=kube-apiserver-etcd-client`.
     pub subject: String,

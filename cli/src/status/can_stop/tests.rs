@@ -21,7 +21,7 @@ const SETTLE_TICKS: u32 = 25;
 /// The ticks within which a write must commit after a member has stopped. They allow for many split votes.
 const COMMIT_TICKS_MAX: u32 = 400;
 
-/// What is wrong with one member.
+/// The fault of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Stopped,

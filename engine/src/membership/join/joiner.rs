@@ -24,9 +24,9 @@ const ROUND_URLS_MAX: usize = 64;
 /// The reason why a member takes no part in joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinDecline {
-    /// Its release is too old.
+    /// The member's release is too old.
     Unsupported,
-    /// Its clients need credentials, and the joiner has shown none.
+    /// The member's clients need credentials, and the joiner has shown none.
     Unauthenticated,
 }
 
