@@ -63,8 +63,8 @@ fn examples_of_subcommands_are_valid_command_lines() {
     for (path, command) in all_commands().into_iter().skip(1) {
         let examples = command.get_after_help().expect(&path).to_string().replace("\\\n", "");
         for example in examples.lines().filter_map(|line| line.trim_start().strip_prefix("kontiki ")) {
-            let before_redirection = example.split(['<', '>', '|']).next().unwrap();
-            parse_line(before_redirection).expect(example);
+            let before_operator = example.split(['<', '>', '|', '&']).next().unwrap();
+            parse_line(before_operator).expect(example);
         }
     }
 }

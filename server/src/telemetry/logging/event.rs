@@ -427,7 +427,7 @@ mod tests {
             ("", Some(Level::Info)),
             ("Warn", Some(Level::Warn)),
             ("dpanic", Some(Level::Dpanic)),
-            ("warning", None),
+            ("warning", Some(Level::Warn)),
             ("nope", None),
         ] {
             assert_eq!(Level::parse(text), level);
