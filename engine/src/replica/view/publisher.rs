@@ -221,14 +221,14 @@ impl ViewPublisher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::empty_store;
+    use crate::replica::tests::fixtures::{Clock, empty_store};
     use crate::request::{KeyRange, Put};
     use crate::watch::{CreateRequest, Options, WatchConfig, Watchers};
 
     #[test]
     fn write_wakes_only_the_threads_that_watch_its_key() {
         let (mut store, mut publisher) = (empty_store(), ViewPublisher::default());
-        let (now, tokens) = (std::time::Instant::now(), Tokens::new(std::time::Duration::ZERO, 0));
+        let (now, tokens) = (Clock::new().at(0), Tokens::new(std::time::Duration::ZERO, 0));
         let mut views =
             [(); 3].map(|()| publisher.add(store.pages().reader(), tokens.clone(), Policy::DEFAULT));
         let [_, (mut watchers, stream)] = [(0, KeyRange::new(b"a", b"")), (1, KeyRange::new(b"a", b"c"))]
