@@ -5,18 +5,21 @@
 /// The CRC-32C polynomial, with the coefficient of x^0 in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// `SHIFTS[i][n]` is x^(8 · n · 256^i) modulo the polynomial. A CRC that is multiplied by it moves past n · 256^i
+/// The width of the digits into which a length is divided. Most rows are shorter than 2 KiB, and have only one.
+const DIGIT_BITS: usize = 11;
+
+/// `SHIFTS[i][n]` is x^(8 · n · 2048^i) modulo the polynomial. A CRC that is multiplied by it moves past n · 2048^i
 /// bytes.
-static SHIFTS: [[u32; 256]; 4] = {
-    let mut shifts = [[1 << 31; 256]; 4];
+static SHIFTS: [[u32; 1 << DIGIT_BITS]; 3] = {
+    let mut shifts = [[1 << 31; 1 << DIGIT_BITS]; 3];
     let (mut step, mut i) = (1 << (31 - 8), 0);
     while i < shifts.len() {
         let mut n = 1;
-        while n < 256 {
+        while n < 1 << DIGIT_BITS {
             shifts[i][n] = multiply(shifts[i][n - 1], step);
             n += 1;
         }
-        step = multiply(shifts[i][255], step);
+        step = multiply(shifts[i][n - 1], step);
         i += 1;
     }
     shifts
@@ -75,8 +78,9 @@ const fn multiply_without_carries(a: u32, b: u32) -> u64 {
 ///
 /// `crc32c::crc32c_combine` gives the same result, but builds its tables anew in every call.
 pub fn combine(first: u32, second: u32, second_len: u32) -> u32 {
-    let digits = second_len.to_le_bytes().into_iter().zip(&SHIFTS);
-    let shifts = digits.filter(|(digit, _)| *digit != 0).map(|(digit, shifts)| shifts[usize::from(digit)]);
+    let digits = [0, 1, 2].map(|i| (second_len as usize >> (i * DIGIT_BITS)) % (1 << DIGIT_BITS));
+    let shifts =
+        digits.into_iter().zip(&SHIFTS).filter(|(digit, _)| *digit != 0).map(|(digit, shifts)| shifts[digit]);
     shifts.fold(first, multiply) ^ second
 }
 
