@@ -4,13 +4,14 @@
 //! The hash of a compaction at R after one at C covers the rows up to C that are still the newest of their key at R,
 //! followed by all rows in (C, R]. [`KeptRows`] holds the first kind in *runs* of consecutive rows, each with its
 //! combined checksum. A [`KeptRowsUpdate`] removes the rows that the records in (C, R] have replaced, combines the
-//! runs, and appends the new rows. Only a run that has lost a row is combined anew.
+//! runs, and appends the new rows that have not been replaced themselves. Only a run that has lost a row is combined anew.
 //!
 //! The rows take about 16 bytes of memory per key, and are not persistent. The first compaction after a start
 //! collects them with one scan of the index.
 
 use std::collections::VecDeque;
 
+use fixedbitset::FixedBitSet;
 use storage::pager::page::ReadPages;
 use storage::sched::Budget;
 
@@ -160,12 +161,14 @@ pub(super) struct KeptRowsUpdate {
     /// The rows of the earlier compaction that have not been moved to `new` yet.
     old: KeptRows,
     new: KeptRows,
+    /// The records among the changes that a later change has replaced, by their distance from the first.
+    replaced: FixedBitSet,
     hash: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// The predecessors of the records from this one on are being removed from the old rows.
+    /// The predecessors of the records from this one on are being removed from the old rows, or added to `replaced`.
     Removing(Seq),
     /// The remaining old rows are being hashed.
     Combining,
@@ -183,6 +186,7 @@ impl KeptRowsUpdate {
             stage: Stage::Removing(changes.0),
             old: rows,
             new: KeptRows::default(),
+            replaced: FixedBitSet::with_capacity((changes.1.0 + 1).saturating_sub(changes.0.0) as usize),
             hash,
         }
     }
@@ -194,7 +198,7 @@ impl KeptRowsUpdate {
 
     /// Returns an estimate of the heap memory that the update holds, in bytes.
     pub(super) fn held_bytes(&self) -> u64 {
-        self.old.held_bytes() + self.new.held_bytes()
+        self.old.held_bytes() + self.new.held_bytes() + self.replaced.len() as u64 / 8
     }
 
     /// Continues until `budget` is used up. The result is the hash of the compaction, and the rows that it keeps.
@@ -210,13 +214,10 @@ impl KeptRowsUpdate {
         let ((first, last), mut parts) = (self.changes, Vec::new());
         while budget.spend() {
             self.stage = match self.stage {
-                Stage::Removing(next) if next > last || self.old.count == 0 => Stage::Combining,
+                Stage::Removing(next) if next > last => Stage::Combining,
                 Stage::Removing(next) => {
                     let next = read_parts(view, (next, last), budget, &mut parts)?;
-                    for prev in parts.iter().filter_map(|part| part.prev).filter(|prev| prev.seq < first) {
-                        budget.pay(REMOVAL_STEPS);
-                        self.old.remove(prev.seq);
-                    }
+                    parts.iter().filter_map(|part| part.prev).for_each(|prev| self.remove(prev.seq, budget));
                     Stage::Removing(next)
                 }
                 Stage::Combining if let Some(mut run) = self.old.runs.pop_front() => {
@@ -240,14 +241,21 @@ impl KeptRowsUpdate {
         Ok(Progress::More)
     }
 
-    fn append(&mut self, &RecordPart { seq, prev, part, .. }: &RecordPart, budget: &mut Budget) {
-        budget.pay(2);
-        self.hash = part.append_to(self.hash);
-        if let Some(prev) = prev.filter(|prev| prev.seq >= self.changes.0) {
-            budget.pay(REMOVAL_STEPS);
-            self.new.remove(prev.seq);
+    /// Leaves the record `seq` out of the new rows.
+    fn remove(&mut self, seq: Seq, budget: &mut Budget) {
+        match seq.0.checked_sub(self.changes.0.0) {
+            Some(distance) => self.replaced.insert(distance as usize),
+            None => {
+                budget.pay(REMOVAL_STEPS);
+                self.old.remove(seq);
+            }
         }
-        if !part.is_tombstone {
+    }
+
+    fn append(&mut self, &RecordPart { seq, part, .. }: &RecordPart, budget: &mut Budget) {
+        self.hash = part.append_to(self.hash);
+        if !part.is_tombstone && !self.replaced.contains((seq.0 - self.changes.0.0) as usize) {
+            budget.pay(2);
             self.new.push(Some(seq), part);
         }
     }

@@ -143,12 +143,16 @@ impl RecordTable {
     ///
     /// `end` is the offset at which the record area ends, which bounds the last record.
     pub fn extent(&self, seq: Seq, end: usize) -> Option<(usize, usize)> {
-        let at = self.position_of(seq)?;
-        let row = self.rows[at];
-        let until = self.rows.get(at + 1).map_or(end, |other| other.offset as usize);
+        self.position_of(seq).map(|position| self.extent_at(position, end))
+    }
+
+    /// Works like [`RecordTable::extent`] for the row at `position`.
+    pub(super) fn extent_at(&self, position: usize, end: usize) -> (usize, usize) {
+        let row = self.rows[position];
+        let until = self.rows.get(position + 1).map_or(end, |other| other.offset as usize);
         // A corrupt row may point past `end`. The length is then 0, and parsing the record reports the
         // corruption.
-        Some((row.offset as usize, until.saturating_sub(row.offset as usize)))
+        (row.offset as usize, until.saturating_sub(row.offset as usize))
     }
 
     /// Returns the sequence number of the last record, or [`RecordTable::first_seq`] if the table is empty.
@@ -167,7 +171,8 @@ impl RecordTable {
         pager::prefetch(self.rows.get(at..self.rows.len().min(at + 2)).unwrap_or_default());
     }
 
-    fn position_of(&self, seq: Seq) -> Option<usize> {
+    /// Returns the position of the row of record `seq`, or `None` if the chunk does not contain it.
+    pub(super) fn position_of(&self, seq: Seq) -> Option<usize> {
         let delta = u32::try_from(seq.0.checked_sub(self.first_seq.0)?).ok()?;
         // Unless reclaim has left gaps in the chunk, the row's position equals its relative sequence number.
         match self.rows.get(delta as usize) {

@@ -8,7 +8,7 @@ use storage::disk::FileName;
 
 use crate::mvcc::history::chunk::RecordTable;
 use crate::mvcc::history::chunk_cache::ReadCounter;
-use crate::mvcc::history::obsolete::ObsoleteCount;
+use crate::mvcc::history::obsolete::ObsoleteRecords;
 use crate::types::{Revision, Seq};
 
 /// The durable description of a finished chunk. It is stored as a row of the index's history table, keyed by
@@ -91,6 +91,11 @@ impl ChunkInfo {
         u64::from(self.region) * u64::from(self.obsolete) / u64::from(self.records)
     }
 
+    /// Returns the offset in the chunk at which the space for records ends and the table begins.
+    pub(super) fn records_end(&self) -> usize {
+        self.region as usize - RecordTable::tail_len(self.records)
+    }
+
     /// Returns the name of the segment file that holds the chunk.
     pub fn file(&self) -> FileName {
         FileName::History(self.segment)
@@ -102,8 +107,8 @@ impl ChunkInfo {
 pub(crate) struct FinishedChunk {
     /// The chunk's range and location.
     pub info: ChunkInfo,
-    /// The count from which [`ChunkInfo::obsolete`] is derived.
-    pub obsolete: ObsoleteCount,
+    /// The records from which [`ChunkInfo::obsolete`] is derived.
+    pub obsolete: ObsoleteRecords,
     /// The chunk's record table, once it has been built or loaded.
     pub table: Option<Arc<RecordTable>>,
     /// The buffer in which the chunk was built, while the chunk is unwritten or cached.
@@ -127,7 +132,7 @@ impl FinishedChunk {
     pub(crate) fn cold(info: ChunkInfo) -> FinishedChunk {
         FinishedChunk {
             info,
-            obsolete: ObsoleteCount::of(&info),
+            obsolete: ObsoleteRecords::of(&info),
             table: None,
             bytes: None,
             buffer_bytes: info.region as usize,
@@ -152,8 +157,7 @@ impl FinishedChunk {
     /// Returns the offset in the chunk and the padded length of record `seq`, or `None` if the table is not
     /// loaded or lacks it.
     pub(crate) fn extent(&self, seq: Seq) -> Option<(usize, usize)> {
-        let end = self.info.region as usize - RecordTable::tail_len(self.info.records);
-        self.table.as_ref()?.extent(seq, end)
+        self.table.as_ref()?.extent(seq, self.info.records_end())
     }
 }
 

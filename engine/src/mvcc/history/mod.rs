@@ -142,13 +142,11 @@ pub struct HistoryMark {
     pub records: u32,
 }
 
-/// A finished chunk, and how close it is to leaving memory.
+/// A finished chunk, and whether it is in memory.
 #[derive(Clone, Copy, Debug)]
-pub struct ChunkAge {
+pub struct ChunkPresence {
     /// The chunk's range and location.
     pub info: ChunkInfo,
-    /// Whether the newer chunks take at least half of the budget for mappings.
-    pub is_old: bool,
     /// Whether reading the chunk needs a load.
     pub is_cold: bool,
 }
@@ -732,13 +730,12 @@ impl History {
     }
 
     /// Returns the oldest finished chunk that ends after record `after`.
-    pub fn chunk_ending_after(&self, after: Seq) -> Option<ChunkAge> {
+    pub fn chunk_ending_after(&self, after: Seq) -> Option<ChunkPresence> {
         if self.records.finished.last()?.info.last_seq <= after {
             return None;
         }
-        let chunks = self.records.finished.starting_at(Seq(after.0 + 1));
-        let is_old = chunks.len() > self.config.mapped_bytes / self.config.chunk_bytes / 2;
-        Some(ChunkAge { info: chunks[0].info, is_old, is_cold: self.records.is_cold(&chunks[0]) })
+        let chunk = &self.records.finished.starting_at(Seq(after.0 + 1))[0];
+        Some(ChunkPresence { info: chunk.info, is_cold: self.records.is_cold(chunk) })
     }
 
     /// Returns the total size of the finished chunks and the filled part of the active chunk, in bytes.

@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fixedbitset::FixedBitSet;
 
 use super::chunk::{PackedChunk, RecordTable};
 use super::delta::HistoryDelta;
 use super::directory::{ChunkInfo, FinishedChunk};
-use super::obsolete::ObsoleteCount;
+use super::obsolete::ObsoleteRecords;
 use super::record::Record;
 use super::{History, HistoryError, Records, corrupt_record_message, parse_table};
 use crate::mvcc::CacheMiss;
@@ -31,7 +32,7 @@ pub(super) struct Rewrites {
     /// Segments that no checkpoint references. They are deleted as soon as no read of them is in flight.
     deletable_segments: Vec<u64>,
     /// The obsolete records in the active chunk.
-    pub active_obsolete: ObsoleteCount,
+    pub active_obsolete: ObsoleteRecords,
     /// Estimated bytes of obsolete records in all finished chunks.
     obsolete_bytes: u64,
 }
@@ -51,12 +52,10 @@ pub struct RecordSummary {
     pub seq: Seq,
     /// The record's main revision.
     pub main: Revision,
-    /// The key's previous record, if it had one.
-    pub prev: Option<Seq>,
+    /// The key's previous record, unless this record creates the key.
+    pub replaced: Option<Seq>,
     /// The key if the record is a tombstone, and `None` otherwise.
     pub tombstone: Option<Vec<u8>>,
-    /// Whether the record creates its key, which means that its version is 1.
-    pub creates: bool,
 }
 
 impl RecordSummary {
@@ -65,9 +64,8 @@ impl RecordSummary {
         RecordSummary {
             seq: record.seq(),
             main: record.main(),
-            prev: record.prev(),
+            replaced: record.prev().filter(|_| fields.version != 1),
             tombstone: record.is_tombstone().then(|| fields.key.to_vec()),
-            creates: fields.version == 1,
         }
     }
 }
@@ -83,6 +81,8 @@ pub struct ChunkReader {
     next: usize,
     /// Whether the bytes are mapped or were loaded from disk, so that each record must be validated when it is read.
     unchecked: bool,
+    /// The positions of the records that are known to be obsolete.
+    obsolete: FixedBitSet,
 }
 
 impl ChunkReader {
@@ -107,6 +107,14 @@ impl ChunkReader {
     /// Moves to the next record.
     pub fn advance(&mut self) {
         self.next += 1;
+    }
+
+    /// Moves past the records from the current one on that have been [marked](History::mark_obsolete) as obsolete, without
+    /// reading them.
+    pub(crate) fn skip_obsolete(&mut self) {
+        while self.obsolete.contains(self.next) {
+            self.next += 1;
+        }
     }
 }
 
@@ -133,7 +141,7 @@ impl History {
 
     /// Restores [`History::active_obsolete`] from the checkpoint that was opened.
     pub fn set_active_obsolete(&mut self, obsolete: u32) {
-        self.rewrites.active_obsolete = ObsoleteCount { records: obsolete, bytes: 0 };
+        self.rewrites.active_obsolete = ObsoleteRecords { records: obsolete, ..ObsoleteRecords::default() };
     }
 
     /// Returns the number of records in all chunks that have been counted as obsolete.
@@ -204,6 +212,7 @@ impl History {
             table: Arc::clone(table),
             next: 0,
             unchecked,
+            obsolete: slot.obsolete.positions.clone(),
         };
         match (&slot.bytes, &slot.table, &self.loaded) {
             (Some(bytes), Some(table), _) => Ok(source(bytes, table, false)),
@@ -231,7 +240,14 @@ impl History {
         unloaded.map_or(Ok(()), |slot| Err(CacheMiss::Table(slot.info.first_seq)))
     }
 
-    /// Counts record `seq` as obsolete.
+    /// Returns whether every record of the finished chunk that starts at `first` has been marked as obsolete.
+    pub(crate) fn is_wholly_obsolete(&self, first: Seq) -> bool {
+        let slot = self.records.finished.find_by_seq(first);
+        slot.is_some_and(|slot| slot.obsolete.positions.count_ones(..) == slot.info.records as usize)
+    }
+
+    /// Counts record `seq` as obsolete, and lets the next rewrite of its chunk drop it unread. No read may ever need it
+    /// again, and [`History::require_size`] must have succeeded.
     ///
     /// If the record is in a finished chunk, returns that chunk's first sequence number, because its index
     /// row must be updated.
@@ -239,13 +255,13 @@ impl History {
         if let Some(active) = &self.records.active
             && seq >= active.table().first_seq()
         {
-            self.rewrites.active_obsolete.add(active.table().extent(seq, active.filled()));
+            self.rewrites.active_obsolete.add(seq, active.table(), active.filled());
             return None;
         }
         let slot = self.records.finished.find_by_seq_mut(seq)?;
         self.rewrites.obsolete_bytes -= slot.info.obsolete_bytes();
-        let extent = slot.extent(seq);
-        slot.obsolete.add(extent);
+        let table = slot.table.as_ref().expect("the caller has required the size of the record");
+        slot.obsolete.add(seq, table, slot.info.records_end());
         slot.info.obsolete = slot.obsolete.for_row(slot.info.region, slot.info.records);
         self.rewrites.obsolete_bytes += slot.info.obsolete_bytes();
         Some(slot.info.first_seq)
@@ -272,7 +288,7 @@ impl History {
     /// is at least one eighth full, and no transaction is open.
     pub fn finish_if_mostly_obsolete(&mut self) -> Option<Seq> {
         let active = self.records.active.as_ref()?;
-        let ObsoleteCount { records, bytes } = self.rewrites.active_obsolete;
+        let ObsoleteRecords { records, bytes, .. } = self.rewrites.active_obsolete;
         let is_mostly_obsolete =
             u64::from(records) * 2 >= u64::from(active.records()) || bytes * 2 >= active.filled() as u64;
         if self.in_transaction

@@ -1,10 +1,14 @@
-//! Counts obsolete records by scanning the records between the previous watermark and the new one.
+//! Finds obsolete records by scanning the records between the previous watermark and the new one.
+//!
+//! The scan needs no values. Where [hash parts](crate::mvcc::hash::parts) are stored, it reads those, and of the records
+//! only the tombstones, for their keys.
 
 use storage::pager::page::WritePages;
 use storage::seeded;
 
 use super::{Reclaim, ReclaimBudget};
 use crate::mvcc::CacheMiss;
+use crate::mvcc::hash::parts::{self, RecordPart};
 use crate::mvcc::history::{History, RecordSummary};
 use crate::mvcc::index::Index;
 use crate::types::{Revision, Seq};
@@ -62,6 +66,29 @@ pub(super) fn is_obsolete_tombstone(main: Revision, watermark: Revision) -> bool
     main < watermark
 }
 
+/// Works like [`History::scan`] on one row of hash parts. Returns `None` if no part is stored for `next`, or if one of the
+/// tombstones is not in memory. One load of their chunk is then cheaper than one for each of them.
+fn scan_parts<W: WritePages>(
+    index: &Index<W>,
+    history: &History,
+    next: Seq,
+    last: Seq,
+    count_max: usize,
+) -> Result<Option<(Vec<RecordSummary>, Seq)>, CacheMiss> {
+    let mut parts = Vec::new();
+    let Some(row_last) = parts::read_row(&index.view(), next, &mut parts)? else { return Ok(None) };
+    parts.retain(|part| (next..=last).contains(&part.seq));
+    let resume_at = parts.get(count_max).map_or(Seq(row_last.min(last).0 + 1), |part| part.seq);
+    let summarize = |&RecordPart { seq, main, prev, part }: &RecordPart| {
+        let tombstone =
+            if part.is_tombstone { Some(history.records().record(seq).ok()??.key().to_vec()) } else { None };
+        let replaced = prev.filter(|prev| prev.is_live).map(|prev| prev.seq);
+        Some(RecordSummary { seq, main, replaced, tombstone })
+    };
+    let summaries: Option<Vec<RecordSummary>> = parts.iter().take(count_max).map(summarize).collect();
+    Ok(summaries.map(|summaries| (summaries, resume_at)))
+}
+
 impl Reclaim {
     /// Examines the next batch of records, and ends the scan if it reaches the watermark.
     pub(super) fn mark<W: WritePages>(
@@ -75,10 +102,13 @@ impl Reclaim {
             Some(last) => last,
             None => *scan.last.insert(history.records().last_seq_at(scan.watermark)?),
         };
-        let (summaries, resume_at) = if scan.next <= last {
-            history.scan(scan.next, last, BATCH_RECORDS.min(budget.steps as usize))?
-        } else {
+        let count_max = BATCH_RECORDS.min(budget.steps as usize);
+        let (summaries, resume_at) = if scan.next > last {
             (Vec::new(), scan.next)
+        } else if let Some(batch) = scan_parts(index, history, scan.next, last, count_max)? {
+            batch
+        } else {
+            history.scan(scan.next, last, count_max)?
         };
         budget.steps -= (summaries.len() as u32).clamp(1, budget.steps);
         for record in summaries {
@@ -106,15 +136,15 @@ impl Reclaim {
         record: &RecordSummary,
     ) -> Result<(), CacheMiss> {
         let watermark = self.watermark();
-        // Two kinds of record are skipped. For records at the previous watermark, the previous scan has
-        // counted `prev`. For a record that creates its key, `prev` is a tombstone, which is counted when the
-        // scan reaches it.
-        let superseded = record.prev.filter(|_| record.main > self.marked && !record.creates);
+        // The previous scan has counted what the records at its watermark replace. A tombstone before a record is
+        // counted when the scan reaches it.
+        let superseded = record.replaced.filter(|_| record.main > self.marked);
         if let Some(prev) = superseded {
             history.require_size(prev)?;
         }
         if let Some(key) = record.tombstone.as_ref().filter(|_| is_obsolete_tombstone(record.main, watermark))
         {
+            history.require_size(record.seq)?;
             if index.get(key)?.is_some_and(|entry| entry.seq == record.seq) {
                 index.remove(key)?;
                 self.stats.removed_keys += 1;

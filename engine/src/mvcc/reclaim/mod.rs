@@ -13,7 +13,7 @@
 //! stays until the next scan, because a watch that starts at that revision must deliver it. etcd keeps it as
 //! well.
 //!
-//! The scan does not flag individual records. It only adds up their number and their size for each chunk.
+//! The scan adds up the number and the size of these records for each chunk, and marks them in memory.
 //!
 //! # Rewriting chunks
 //!
@@ -28,9 +28,10 @@
 //! The active chunk is finished early if half of it is obsolete. In a small store it may be the
 //! entire history, and a compaction must be able to bring such a store back under its quota.
 //!
-//! A rewrite (`rewrite`) decides again for each record whether it is needed, using the index and the version
-//! chains. A wrong counter can therefore cause an unnecessary rewrite but never loses a record. Rewritten
-//! records keep their sequence numbers.
+//! A rewrite (`rewrite`) drops the marked records unread, so a chunk that has no others is not even loaded. A restart
+//! forgets the marks, so it decides for each other record whether it is needed, using the index and the version chains.
+//! A wrong counter can therefore cause an unnecessary rewrite but never loses a record. Rewritten records keep their
+//! sequence numbers.
 //!
 //! # Hash parts
 //!
@@ -241,7 +242,7 @@ impl Reclaim {
     /// Returns whether `Reclaim::advance` has hash parts to write. They free no space, so
     /// [`Reclaim::is_done`] ignores them.
     pub fn has_parts_to_write(&self, history: &History) -> bool {
-        self.parts.due_chunk(history, self.mode, self.marked).is_some()
+        self.parts.due_chunk(history, self.mode).is_some()
     }
 
     /// Returns whether no hash parts are left to write, and some were written since the last checkpoint began.
@@ -297,7 +298,7 @@ impl Reclaim {
         // rewritten with the newest watermark. Index rows are written last unless too many are out of date,
         // so that repeated changes to one row are combined. Hash parts come early only while they need no load.
         while budget.steps > 0 && budget.bytes > 0 {
-            let without_parts = self.parts.due_chunk(history, self.mode, self.marked);
+            let without_parts = self.parts.due_chunk(history, self.mode);
             if self.dirty.len() >= DIRTY_MAX {
                 self.write_row(index, history)?;
                 budget.steps -= 1;

@@ -9,10 +9,10 @@ use super::{ReclaimBudget, ReclaimMode};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::parts::{self, PartsEncoder};
 use crate::mvcc::hash::rows;
-use crate::mvcc::history::{ChunkAge, History};
+use crate::mvcc::history::{ChunkPresence, History};
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
-use crate::types::{Revision, Seq};
+use crate::types::Seq;
 
 /// The key under which [`Table::Misc`] stores the last record that the hash parts cover, as a little-endian
 /// number of 8 bytes. An index without this row has no parts.
@@ -40,20 +40,11 @@ impl PartWriter {
 
     /// Returns the chunk whose parts should be written now, if there is one.
     ///
-    /// While clients are writing, a chunk waits until a compaction has passed it or until it is about to leave
-    /// memory, so that a burst of writes does not pay for it. On a nearly full disk, the index must not grow.
-    pub(super) fn due_chunk(
-        &self,
-        history: &History,
-        mode: ReclaimMode,
-        watermark: Revision,
-    ) -> Option<ChunkAge> {
-        history.chunk_ending_after(self.last).filter(|chunk| match mode {
-            _ if self.is_paused => false,
-            ReclaimMode::Eager => true,
-            ReclaimMode::Lazy => chunk.is_old || chunk.info.last_main <= watermark,
-            ReclaimMode::Thorough | ReclaimMode::LowSpace => false,
-        })
+    /// The parts are written as early as possible, because they are cheapest while the chunk still has its buffer. In a
+    /// full store and on a nearly full disk, the index must not grow.
+    pub(super) fn due_chunk(&self, history: &History, mode: ReclaimMode) -> Option<ChunkPresence> {
+        let may_grow = !self.is_paused && matches!(mode, ReclaimMode::Lazy | ReclaimMode::Eager);
+        history.chunk_ending_after(self.last).filter(|_| may_grow)
     }
 
     /// Writes the next row of parts, and returns the steps that it took from `budget`. There must be a

@@ -14,6 +14,9 @@ use crate::mvcc::history::{ChunkReader, History};
 use crate::mvcc::index::Index;
 use crate::types::{Revision, Seq};
 
+/// The steps for dropping a chunk that has only obsolete records, most of which go to removing its mapping.
+const DROP_CHUNK_STEPS: u32 = 16;
+
 /// A rewrite in progress.
 #[derive(Debug)]
 pub(super) struct Rewrite {
@@ -81,16 +84,18 @@ impl Rewrite {
             }
             let Some(source) = &mut self.source else {
                 let info = self.sources.last().expect("a rewrite has at least one source");
-                self.source = Some(history.chunk_reader(info.first_seq)?);
-                budget.bytes -= i64::from(info.region);
+                if history.is_wholly_obsolete(info.first_seq) {
+                    budget.steps = budget.steps.saturating_sub(DROP_CHUNK_STEPS);
+                    self.end_source(history, selected);
+                } else {
+                    self.source = Some(history.chunk_reader(info.first_seq)?);
+                    budget.bytes -= i64::from(info.region);
+                }
                 continue;
             };
+            source.skip_obsolete();
             let Some(record) = source.record()? else {
-                self.source = None;
-                match self.take_next_chunk(history, selected) {
-                    Some(info) => self.sources.push(info),
-                    None => self.trim_from = Some(self.sources[0].first_seq),
-                }
+                self.end_source(history, selected);
                 if budget.bytes <= 0 && self.trim_from.is_none() {
                     return Ok(false);
                 }
@@ -103,6 +108,15 @@ impl Rewrite {
             source.advance();
         }
         Ok(false)
+    }
+
+    /// Continues with the next source, or with the hash parts if there is none.
+    fn end_source(&mut self, history: &History, selected: &mut BTreeSet<Seq>) {
+        self.source = None;
+        match self.take_next_chunk(history, selected) {
+            Some(info) => self.sources.push(info),
+            None => self.trim_from = Some(self.sources[0].first_seq),
+        }
     }
 
     /// Removes the adjacent chunk from `selected` and returns it, if it is in that set and its live records

@@ -325,6 +325,35 @@ fn lazy_reclaim_copies_little_while_keys_are_overwritten() {
     assert!(lazy < 0.5 && eager > 1.0, "lazy: {lazy}, eager: {eager}");
 }
 
+/// Overwrites one key in a store that keeps no chunk in memory. Returns the loads that the reclaim of a compaction takes
+/// once the hash parts have been written.
+fn loads_to_reclaim(versions: usize, mode: ReclaimMode) -> usize {
+    let mut world = World::with_chunks(1, 30, 0, 0, 4096);
+    world.store.set_reclaim_mode(mode);
+    for _ in 0..versions {
+        world.run(&Write::Put(Put { key: b"a", value: &[7; 400], ..Put::default() })).unwrap();
+        while reclaim(&mut world, Revision::NEVER_COMPACTED, 100) {}
+    }
+    world.drive_history();
+    assert!(!world.store.reclaim_state().has_parts_to_write(world.store.history()), "{mode:?}");
+    let (revision, loads_before) = (world.store.applied_revision(), world.history_misses);
+    compact(&mut world, revision);
+    while !world.store.reclaim_state().is_done(revision) {
+        reclaim(&mut world, revision, 100);
+        world.drive_history();
+    }
+    assert!(world.store.history().size() <= 2 * 4096, "{} bytes are left", world.store.history().size());
+    (world.history_misses - loads_before) as usize
+}
+
+#[test]
+fn chunks_of_replaced_versions_are_freed_without_being_read() {
+    for mode in [ReclaimMode::Lazy, ReclaimMode::Eager] {
+        let loads = loads_to_reclaim(1000, mode);
+        assert!(loads <= 2, "{mode:?}: {loads} loads for more than 100 chunks");
+    }
+}
+
 /// If the most obsolete chunks were rewritten wherever they are, they would leave gaps in every segment.
 #[test]
 fn segments_stay_full_while_random_keys_are_overwritten() {
