@@ -13,6 +13,7 @@
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
+mod batch_meter;
 pub mod connections;
 mod decode;
 mod encode;
@@ -31,6 +32,7 @@ mod tests;
 
 use engine::replica::message::Message;
 
+pub use batch_meter::BatchMeter;
 pub use decode::decode;
 pub use encode::Encoder;
 pub use frame::{FRAME_LEN_MAX, KEEPALIVE};

@@ -46,6 +46,11 @@ impl SendBuffer {
         self.chunks.push_back(payload.clone());
     }
 
+    /// Appends the contents of `later`.
+    pub fn append(&mut self, later: SendBuffer) {
+        later.into_chunks().iter().for_each(|chunk| self.push(chunk));
+    }
+
     /// Returns the chunks in the order in which they must be sent.
     pub fn into_chunks(mut self) -> Vec<Bytes> {
         self.seal_copied();

@@ -18,15 +18,12 @@ use storage::pager::PagerError;
 use tokio::sync::Notify;
 
 use crate::damage::DamageHandler;
-use crate::runtime::{LocalNotify, Runtime};
+use crate::runtime::{LocalNotify, READ_BUFFER_BYTES, Runtime};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::ThreadMetrics;
 use crate::telemetry::rate_limit::RejectionLog;
 use crate::telemetry::slow_requests::SlowRequestLog;
 use crate::telemetry::usage::ThreadUsage;
-
-/// Size of the shared read buffer, and therefore the most that one socket read returns.
-const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// The state machines of one thread.
 pub(crate) struct LoopState<S> {

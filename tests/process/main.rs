@@ -60,6 +60,7 @@ mod memory_lock;
 mod metrics;
 mod no_io_uring;
 mod nospace;
+mod peer_thread;
 mod ports;
 mod power;
 mod race;

@@ -77,6 +77,8 @@ pub(crate) enum RunError {
     TracingThread(io::Error),
     #[error("cannot start the thread that checks the event loops: {0}")]
     DisconnectorThread(io::Error),
+    #[error("cannot start the peer thread: {0}")]
+    PeerThread(io::Error),
     #[error("cannot start the executor of the replica thread: {0}")]
     Executor(io::Error),
     /// The text is etcd's.

@@ -28,6 +28,9 @@ fn replica_threads() -> usize {
 /// The threads for one frontend thread, glommio's helper for it, and its pool.
 const FRONTEND_THREADS: usize = 2 + FRONTEND_POOL_SIZE;
 
+/// The peer thread, which a server with frontend threads may have.
+const PEER_THREADS: usize = 1;
+
 const THREAD_LIMITS: &str = "ulimit -u, LimitNPROC=, TasksMax=, --pids-limit";
 
 /// Checks that the limits allow a server with the smallest settings to run.
@@ -58,7 +61,9 @@ pub(super) struct ThreadBudget(usize);
 impl ThreadBudget {
     /// Finds out how many of the threads for `event_loops` event loops, at least 1, can be started.
     pub(super) fn measure(event_loops: usize) -> ThreadBudget {
-        ThreadBudget(threads::available(replica_threads() + (event_loops - 1) * FRONTEND_THREADS))
+        let additional =
+            if event_loops > 1 { PEER_THREADS + (event_loops - 1) * FRONTEND_THREADS } else { 0 };
+        ThreadBudget(threads::available(replica_threads() + additional))
     }
 
     /// Checks that there are enough threads for the io_uring backend.
@@ -69,7 +74,7 @@ impl ThreadBudget {
     /// Returns how many of the `wanted` event loops fit this budget and the limit of `open_files`, which is
     /// at least 1. Warns if that is fewer.
     pub(super) fn limit_event_loops(self, wanted: usize, open_files: Option<u64>, log: &Logger) -> usize {
-        let by_threads = self.0.saturating_sub(replica_threads()) / FRONTEND_THREADS;
+        let by_threads = self.0.saturating_sub(replica_threads() + PEER_THREADS) / FRONTEND_THREADS;
         let by_files = limits::frontends_max(open_files);
         let event_loops = wanted.min(1 + by_threads.min(by_files));
         if event_loops < wanted {
@@ -107,8 +112,8 @@ mod tests {
         let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
         for (threads, open_files, event_loops) in [
             (1000, None, 8),
-            (replica_threads() + 2 * FRONTEND_THREADS, None, 3),
-            (replica_threads() + 2 * FRONTEND_THREADS - 1, None, 2),
+            (replica_threads() + PEER_THREADS + 2 * FRONTEND_THREADS, None, 3),
+            (replica_threads() + PEER_THREADS + 2 * FRONTEND_THREADS - 1, None, 2),
             (THREADS_MIN, None, 1),
             (1000, Some(151), 1),
             (1000, Some(256), 4),

@@ -30,6 +30,7 @@ use crate::conn::{self, AcceptBalancer, ConnectionBudget, ListenerRole, Schemes}
 use crate::context::LoopState;
 use crate::damage::{self, DamageHandler};
 use crate::http::{HttpSettings, JoinPolicy, ProbeTimeouts, StatusSource};
+use crate::peers::PeerThread;
 use crate::process::reexec::reexec;
 use crate::process::signals::Signals;
 use crate::process::systemd;
@@ -137,6 +138,7 @@ pub(super) async fn serve(
         inline_read_files_max: descriptors.history_files,
         transport: transport_config(config, identity, existing_members),
         peer_tls: peer_connector,
+        peer_thread: PeerThread::start_beside(thread_count - 1).map_err(RunError::PeerThread)?,
         bcrypt_cost: config.bcrypt_cost,
     };
     let replica = ReplicaThread::start(deps);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use peer::Malformed;
 
 use super::local_peer::LocalPeer;
+use super::peer_thread::PeerThread;
 use crate::member_settings::KnownSettings;
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
@@ -26,6 +27,7 @@ pub(super) struct SocketContext<P> {
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
     pub local: LocalPeer,
     pub tls: TlsConnector,
+    pub peer_thread: Option<PeerThread>,
     pub sink: Rc<P>,
 }
 

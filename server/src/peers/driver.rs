@@ -166,7 +166,8 @@ impl<P: PeerSink> Driver<P> {
     /// Records that the handshake on `stream` has succeeded. The actions that follow may refer to it as `id`.
     fn add_established(&self, id: SocketId, remote: RemotePeer, stream: Stream) -> Rc<PeerSocket> {
         let series = self.shared.metrics.series(remote.id);
-        let socket = Rc::new(PeerSocket::new(remote, stream, self.signals_of(id), series));
+        let peer_thread = self.shared.peer_thread.clone().filter(|_| remote.lane == Lane::Bulk);
+        let socket = Rc::new(PeerSocket::new(remote, stream, self.signals_of(id), series, peer_thread));
         self.established.borrow_mut().insert(id, Rc::clone(&socket));
         socket
     }

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use engine::replica::message::Message;
 use engine::types::MemberId;
-use peer::{Lane, SendBuffer};
+use peer::{Encoder, Lane, SendBuffer};
 
 use super::connection_log::ConnectionLog;
 use super::socket::PeerSocket;
@@ -35,28 +36,32 @@ impl Default for LaneOutput {
 }
 
 impl LaneOutput {
-    /// Returns whether another message may be queued.
-    pub(super) fn has_capacity(&self) -> bool {
+    /// Queues `message`. Returns `false` if it was dropped because the queue is full.
+    pub(super) fn send(&mut self, message: Message, encoder: &mut Encoder) -> bool {
         match self {
-            LaneOutput::Waiting(queue) => queue.len_bytes() < DISCONNECTED_QUEUE_BYTES_MAX,
-            LaneOutput::Carried(socket) => socket.queued_bytes() < QUEUE_BYTES_MAX,
-        }
-    }
-
-    /// Lets `append` add whole messages to the queue.
-    pub(super) fn append(&mut self, append: impl FnOnce(&mut SendBuffer)) {
-        match self {
-            LaneOutput::Waiting(queue) => append(queue),
-            LaneOutput::Carried(socket) => socket.append(append),
+            LaneOutput::Waiting(queue) if queue.len_bytes() < DISCONNECTED_QUEUE_BYTES_MAX => {
+                encoder.encode(&message, queue);
+                true
+            }
+            LaneOutput::Carried(socket) if socket.queued_bytes() < QUEUE_BYTES_MAX => {
+                socket.send(message, encoder)
+            }
+            LaneOutput::Waiting(_) | LaneOutput::Carried(_) => false,
         }
     }
 
     /// Replaces the carrier, and sends the messages that have been waiting for one.
     pub(super) fn set_carrier(&mut self, socket: Option<Rc<PeerSocket>>) {
-        let next = socket.map_or_else(LaneOutput::default, LaneOutput::Carried);
-        if let LaneOutput::Waiting(waiting) = std::mem::replace(self, next) {
-            self.append(|queue| waiting.into_chunks().iter().for_each(|chunk| queue.push(chunk)));
-            self.flush();
+        match (std::mem::take(self), socket) {
+            (waiting @ LaneOutput::Waiting(_), None) => *self = waiting,
+            (LaneOutput::Waiting(waiting), Some(socket)) => {
+                socket.append(|queue| queue.append(waiting));
+                *self = LaneOutput::Carried(socket);
+                self.flush();
+            }
+            (LaneOutput::Carried(_), socket) => {
+                *self = socket.map_or_else(LaneOutput::default, LaneOutput::Carried)
+            }
         }
     }
 

@@ -6,7 +6,8 @@
 //! enough that one of two members can dial the other.
 //!
 //! This module owns the sockets and the queues. The state machine in [`peer::connections`] decides when a
-//! socket is opened, gets a keepalive or is closed, and which socket carries a lane.
+//! socket is opened, gets a keepalive or is closed, and which socket carries a lane. Under load, a bulk
+//! connection is lent to the [`PeerThread`].
 //!
 //! Delivery is not guaranteed. A message is dropped if its connection fails or its queue is full. The replica
 //! is then told that the member is unreachable, and Raft resends what is still needed.
@@ -23,10 +24,12 @@ mod driver;
 mod handshake;
 mod lanes;
 mod local_peer;
+mod peer_thread;
 mod piggyback;
 mod signals;
 mod sink;
 mod socket;
+mod transfer;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -57,6 +60,7 @@ use crate::telemetry::metrics::PeerMetrics;
 use crate::telemetry::rate_limit::{LogRateLimiter, OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
 use crate::tls::TlsConnector;
 use crate::version::EtcdVersion;
+pub(crate) use peer_thread::PeerThread;
 pub(crate) use piggyback::Piggyback;
 pub(crate) use sink::PeerSink;
 use sink::wait_for_handshake_state;
@@ -95,6 +99,8 @@ pub(crate) struct TransportDeps<P> {
     pub read_buffer: Rc<RefCell<Vec<u8>>>,
     /// Performs the TLS handshake for `https` and `unixs` peer URLs.
     pub tls: TlsConnector,
+    /// `None` on a member with few threads.
+    pub peer_thread: Option<PeerThread>,
     /// The [`PeerSink`] to which the transport delivers peer messages and connection events.
     pub sink: Rc<P>,
 }
@@ -136,14 +142,24 @@ impl<P: PeerSink> Transport<P> {
             etcd_version,
             authenticates_peers,
         } = config;
-        let TransportDeps { runtime, log, metrics, settings, read_buffer, tls, sink } = deps;
+        let TransportDeps { runtime, log, metrics, settings, read_buffer, tls, peer_thread, sink } = deps;
         let incarnation = NonZeroU64::new(u64::from_le_bytes(random())).unwrap_or(NonZeroU64::MIN);
         let connections = Connections::new(Instant::now(), timeouts, incarnation);
         let (liveness, peer_urls) = (connections.liveness(), RefCell::new(peer_urls));
         let local = LocalPeer { cluster_id, member_id, etcd_version, liveness, peer_urls };
         let rejections = RejectionLog::new(log.clone());
-        let shared =
-            SocketContext { runtime, log, rejections, metrics, settings, read_buffer, local, tls, sink };
+        let shared = SocketContext {
+            runtime,
+            log,
+            rejections,
+            metrics,
+            settings,
+            read_buffer,
+            local,
+            tls,
+            peer_thread,
+            sink,
+        };
         let others = initial_members.into_iter().filter(|member| member.id != member_id);
         Transport {
             authenticates_peers,
@@ -205,15 +221,16 @@ impl<P: PeerSink> Transport<P> {
 
     /// Queues `message` for the next [`Transport::flush`]. Returns `false` if it was dropped because the
     /// recipient is unknown or its queue is full.
-    pub(crate) fn send(&self, message: &Message) -> bool {
+    pub(crate) fn send(&self, message: Message) -> bool {
+        let (to, lane) = (message.to(), Lane::of(&message));
         let mut lanes = self.driver.lanes.borrow_mut();
-        let lane = lanes.get_mut(&message.to()).map(|lanes| lanes.get_mut(Lane::of(message)));
-        let Some(lane) = lane.filter(|lane| lane.has_capacity()) else {
-            self.driver.shared.metrics.on_send_failure(message.to());
-            return false;
-        };
-        lane.append(|queue| self.encoder.borrow_mut().encode(message, queue));
-        true
+        let is_queued = lanes
+            .get_mut(&to)
+            .is_some_and(|lanes| lanes.get_mut(lane).send(message, &mut self.encoder.borrow_mut()));
+        if !is_queued {
+            self.driver.shared.metrics.on_send_failure(to);
+        }
+        is_queued
     }
 
     /// Writes the queued messages to their sockets. Small messages to the same connection share one send.

@@ -4,13 +4,15 @@
 
 use std::future::Future;
 use std::io;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use socket2::{Domain, Socket};
-use tokio::runtime::LocalOptions;
+use tokio::runtime::{Builder, LocalOptions};
 
-use super::blocking;
 use super::stream::Stream;
+use super::{Runtime, blocking};
 
 /// Number of task polls after which tokio checks the sockets even though more tasks are ready.
 ///
@@ -30,6 +32,32 @@ pub(super) fn run<T>(blocking_threads: usize, main: impl Future<Output = T>) -> 
     // Do not wait for the pool: a DNS lookup can block for 30 s, and its result is no longer needed.
     runtime.shutdown_background();
     Ok(outcome)
+}
+
+/// Starts a thread called `name`, which runs `main` and the tasks that it spawns. They can only wait for sockets and for
+/// other tasks, because the executor has neither timers nor blocking threads.
+///
+/// The thread uses epoll on every host. It serves a few busy sockets, for which a ring would save no system calls.
+///
+/// # Errors
+///
+/// Fails if the thread or its executor cannot be created.
+pub(crate) fn start_socket_thread<F: Future<Output = ()>>(
+    name: &str,
+    main: impl FnOnce(Runtime) -> F + Send + 'static,
+) -> io::Result<()> {
+    let (report, outcome) = mpsc::channel();
+    thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let mut builder = Builder::new_current_thread();
+        match builder.event_interval(POLLS_BETWEEN_EVENTS).enable_io().build_local(LocalOptions::default()) {
+            Ok(executor) => {
+                drop(report);
+                executor.block_on(main(Runtime::Epoll));
+            }
+            Err(error) => report.send(error).expect("the caller waits for the outcome"),
+        }
+    })?;
+    outcome.recv().map_or(Ok(()), Err)
 }
 
 pub(super) fn spawn_local(task: impl Future<Output = ()> + 'static) {

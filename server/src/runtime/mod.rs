@@ -10,6 +10,7 @@
 
 mod blocking;
 mod cpu_clock;
+mod detached;
 pub(crate) mod dial;
 mod epoll;
 pub(crate) mod listen;
@@ -31,11 +32,13 @@ use futures_lite::future;
 pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, replica_pool_size};
 pub(crate) use cpu_clock::CpuClock;
 pub use datadir::random;
+pub(crate) use detached::DetachedStream;
+pub(crate) use epoll::start_socket_thread;
 pub(crate) use name_servers::NameServers;
 pub(crate) use notify::LocalNotify;
 pub(crate) use shared_sockets::{SharedSocket, SharedSockets};
 pub(crate) use slots::Stage;
-pub(crate) use stream::{Listener, Stream};
+pub(crate) use stream::{Listener, READ_BUFFER_BYTES, Stream};
 pub(crate) use system::wall_clock;
 pub(crate) use tls_stream::TlsStream;
 pub(crate) use uring::{Ring, current_ring, try_uring};

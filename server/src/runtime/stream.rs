@@ -20,6 +20,9 @@ use super::uring;
 use crate::runtime::dial;
 use crate::runtime::listen;
 
+/// Size of the read buffer that the connections of a thread share, and therefore the most that one read returns.
+pub(crate) const READ_BUFFER_BYTES: usize = 256 << 10;
+
 /// A listening socket.
 #[derive(Debug)]
 pub enum Listener {

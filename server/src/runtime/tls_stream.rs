@@ -41,6 +41,14 @@ pub struct TlsStream<S> {
     blocked: bool,
 }
 
+impl<S> TlsStream<S> {
+    /// Replaces the socket with the result of `convert`, which must keep its descriptor. A blocked writer is forgotten.
+    pub(super) fn map_socket<T>(self, convert: impl FnOnce(S) -> io::Result<T>) -> io::Result<TlsStream<T>> {
+        let TlsStream { _revocable, _presented, socket, session, blocked: _ } = self;
+        Ok(TlsStream { socket: convert(socket)?, _revocable, _presented, session, blocked: false })
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
     /// Wraps `socket` in `session`, which must have completed its handshake on that socket. `revocable` and `presented`
     /// are kept for as long as the socket is open.

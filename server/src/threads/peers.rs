@@ -131,7 +131,7 @@ impl PeerSender {
         while let Some(message) = replica.poll_message() {
             if let Some(message) = self.piggyback.borrow_mut().offer(now, message) {
                 has_queued = true;
-                self.queue(&message, replica);
+                self.queue(message, replica);
             }
         }
         if has_queued {
@@ -168,13 +168,14 @@ impl PeerSender {
 
     /// Queues the deferred messages and writes everything that is queued to the sockets.
     fn flush_deferred(&self, replica: &mut Replica) {
-        self.piggyback.borrow_mut().release().iter().for_each(|message| self.queue(message, replica));
+        self.piggyback.borrow_mut().release().into_iter().for_each(|message| self.queue(message, replica));
         self.transport.flush();
     }
 
-    fn queue(&self, message: &Message, replica: &mut Replica) {
-        if !self.transport.send(message) && !message.is_urgent() {
-            replica.on_unreachable(message.to());
+    fn queue(&self, message: Message, replica: &mut Replica) {
+        let (to, is_urgent) = (message.to(), message.is_urgent());
+        if !self.transport.send(message) && !is_urgent {
+            replica.on_unreachable(to);
         }
     }
 }

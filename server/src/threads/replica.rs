@@ -26,7 +26,7 @@ use super::peers::PeerSender;
 use crate::conn::Connections;
 use crate::context::{LoopState, ThreadContext};
 use crate::disk_io::{BlockingIo, DiskIo, WalIo};
-use crate::peers::{Transport, TransportConfig, TransportDeps};
+use crate::peers::{PeerThread, Transport, TransportConfig, TransportDeps};
 use crate::runtime::wall_clock;
 use crate::stopwatch::Stopwatch;
 use crate::tasks::{ReplicaMonitor, ServiceJobs};
@@ -46,6 +46,8 @@ pub(crate) struct ReplicaDeps {
     pub transport: TransportConfig,
     /// Performs the TLS handshake of outbound peer connections.
     pub peer_tls: TlsConnector,
+    /// `None` on a member with few threads.
+    pub peer_thread: Option<PeerThread>,
     /// The bcrypt cost for new password hashes.
     pub bcrypt_cost: u32,
 }
@@ -90,6 +92,7 @@ impl ReplicaThread {
                 settings: http.status.settings(),
                 read_buffer: Rc::clone(&event_loop.context.read_buffer),
                 tls: deps.peer_tls,
+                peer_thread: deps.peer_thread,
                 sink: context(),
             },
         ));

@@ -21,6 +21,9 @@ const STORE_FDS_MAX: u64 = 512;
 /// sockets.
 const FRONTEND_FDS: u64 = 10;
 
+/// The file descriptors of the peer thread's executor, which a server with frontend threads may have.
+const PEER_THREAD_FDS: u64 = 4;
+
 /// Each frontend thread requires this many unreserved descriptors, so that most are left for its clients.
 const FDS_PER_FRONTEND_MIN: u64 = 32;
 
@@ -51,7 +54,8 @@ impl DescriptorBudget {
     /// Divides `limit`, as returned by [`open_files`], for a server with `frontends` frontend threads. `None`
     /// means that there is no limit.
     pub fn from_limit(limit: Option<u64>, frontends: usize) -> DescriptorBudget {
-        let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED + FRONTEND_FDS * frontends as u64);
+        let for_threads = if frontends > 0 { PEER_THREAD_FDS + FRONTEND_FDS * frontends as u64 } else { 0 };
+        let rest = limit.unwrap_or(u64::MAX).saturating_sub(FDS_RESERVED + for_threads);
         let for_store = (rest / 4).min(STORE_FDS_MAX);
         DescriptorBudget { clients: rest - for_store, history_files: (for_store as usize / 2).max(1) }
     }

@@ -20,6 +20,12 @@ use super::ring::{Readiness, Ring};
 #[derive(Debug)]
 pub struct Socket {
     socket: socket2::Socket,
+    watch: Watch,
+}
+
+/// The readiness of a socket. The ring stops watching the socket when this is dropped.
+#[derive(Debug)]
+struct Watch {
     readiness: Rc<Readiness>,
     ring: Rc<Ring>,
 }
@@ -27,7 +33,12 @@ pub struct Socket {
 impl Socket {
     /// Takes over a non-blocking socket for the current thread.
     pub(in crate::runtime) fn new(socket: socket2::Socket) -> Socket {
-        Socket { socket, readiness: Rc::default(), ring: current_ring() }
+        Socket { socket, watch: Watch { readiness: Rc::default(), ring: current_ring() } }
+    }
+
+    /// Gives the socket up, so that another thread can take it over.
+    pub(in crate::runtime) fn into_inner(self) -> socket2::Socket {
+        self.socket
     }
 
     /// Returns the socket itself, for options and addresses.
@@ -49,7 +60,10 @@ impl Socket {
         self.poll_input(context, || recv(&self.socket, buffer, RecvFlags::empty())).map_ok(|(len, _)| {
             // A short read has emptied the socket, so the next read can wait without asking the kernel first.
             // The end of the stream is reported only once, possibly together with the last data.
-            self.readiness.is_drained.set((1..capacity).contains(&len) && !self.readiness.has_ended.get());
+            self.watch
+                .readiness
+                .is_drained
+                .set((1..capacity).contains(&len) && !self.watch.readiness.has_ended.get());
             len
         })
     }
@@ -65,8 +79,8 @@ impl Socket {
         };
         match sent {
             Err(Errno::AGAIN) => {
-                self.readiness.writer.set(context.waker());
-                self.ring.watch(self.socket.as_fd(), &self.readiness);
+                self.watch.readiness.writer.set(context.waker());
+                self.watch.ring.watch(self.socket.as_fd(), &self.watch.readiness);
                 Poll::Pending
             }
             result => Poll::Ready(Ok(result?)),
@@ -79,19 +93,19 @@ impl Socket {
         context: &mut Context<'_>,
         read: impl FnOnce() -> Result<T, Errno>,
     ) -> Poll<io::Result<T>> {
-        if !self.readiness.is_drained.get() {
+        if !self.watch.readiness.is_drained.get() {
             match read() {
-                Err(Errno::AGAIN) => self.readiness.is_drained.set(true),
+                Err(Errno::AGAIN) => self.watch.readiness.is_drained.set(true),
                 result => return Poll::Ready(Ok(result?)),
             }
         }
-        self.readiness.reader.set(context.waker());
-        self.ring.watch(self.socket.as_fd(), &self.readiness);
+        self.watch.readiness.reader.set(context.waker());
+        self.watch.ring.watch(self.socket.as_fd(), &self.watch.readiness);
         Poll::Pending
     }
 }
 
-impl Drop for Socket {
+impl Drop for Watch {
     fn drop(&mut self) {
         self.ring.unwatch(&self.readiness);
     }

@@ -86,6 +86,11 @@ impl PeerMetrics {
         self.shared.twins_refused.inc();
     }
 
+    /// Counts a bulk connection that is lent to the peer thread.
+    pub(crate) fn on_lent(&self) {
+        self.shared.peer_connection_loans.inc();
+    }
+
     /// Records that a handshake at `now` has shown the process at the URL of `member` to be of another founding.
     pub(crate) fn on_other_founding(&self, now: Instant, member: MemberId) {
         let mut peers = self.other_founding_until.borrow_mut();

@@ -251,6 +251,8 @@ metrics! {
         peer_received_failures: IntCounterVec(labels: &["From"]), "etcd_network_peer_received_failures_total",
             "Number of messages from another member that were malformed or rejected. Each closes its \
              connection.";
+        peer_connection_loans: IntCounter, "kontiki_network_peer_connection_loans_total",
+            "Number of times that write load has moved a connection with another member to the peer thread.";
         twins_refused: IntCounter, "kontiki_network_duplicate_member_refusals_total",
             "Number of peer connections that were refused because another running process has the same member ID.";
         other_founding: GaugeVec(labels: &["Remote"]), "kontiki_network_peer_of_other_founding",
