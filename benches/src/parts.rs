@@ -34,7 +34,7 @@ enum Kind {
 }
 
 /// All parts, with the comparisons first.
-static PARTS: [Part; 23] = [
+static PARTS: [Part; 24] = [
     Part {
         name: "throughput",
         question: "How fast is one member for each kind of request?",
@@ -52,6 +52,12 @@ static PARTS: [Part; 23] = [
         question: "How many of Kubernetes' updates of 4 KiB are served per second?",
         cost: "10 min; root for one scenario",
         kind: Kind::Comparison(Comparison::Updates),
+    },
+    Part {
+        name: "scaling",
+        question: "How does the rate of writes grow from one thread to eight?",
+        cost: "17 min; root and cgroup v1 for the slow cores",
+        kind: Kind::Comparison(Comparison::Scaling),
     },
     Part {
         name: "node-leases",

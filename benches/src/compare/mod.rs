@@ -9,8 +9,8 @@
 //!
 //! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
 //! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
-//! of the other stores. `counters` reads from the kernel, `cpus` divides the CPUs, and `volume` imitates a cloud volume.
-//! `tables` formats the results, with the help of `baseline` and `chart`. `fixed_load` is the load of the parts that run at
+//! of the other stores. `counters` reads from the kernel, `cpus` divides the CPUs, `slow_cores` imitates many of
+//! them, and `volume` a cloud volume. `tables` formats the results, with the help of `baseline` and `chart`. `fixed_load` is the load of the parts that run at
 //! a fixed rate, and `args` defines the options of the comparisons.
 
 mod args;
@@ -33,7 +33,9 @@ mod rates;
 mod redis;
 mod restart;
 mod results;
+mod scaling;
 mod scenario;
+mod slow_cores;
 mod stalls;
 mod tables;
 mod tail;
@@ -63,6 +65,7 @@ use crate::report::Report;
 pub(crate) enum Comparison {
     Throughput,
     Updates,
+    Scaling,
     Idle,
     Restart,
     Cluster,
@@ -93,6 +96,7 @@ impl Comparison {
         let (cpus, options) = (Cpus::claim()?, args.options(common));
         let mut contenders = args.contenders(common)?;
         contenders.retain(|contender| self == Comparison::Throughput || !contender.basic_only);
+        contenders.retain(|contender| self != Comparison::Scaling || contender.is_kontiki());
         contenders.iter_mut().for_each(|contender| contender.binary.launcher = cpus.launcher());
         report.describe("Use of the CPUs", cpus);
         self.describe(&contenders, &options, report);
@@ -109,6 +113,7 @@ impl Comparison {
         let (rounds, run_round): (usize, RunRound) = match self {
             Comparison::Throughput => (options.rounds, scenario::run_scenarios),
             Comparison::Updates => (options.rounds, updates::run_updates),
+            Comparison::Scaling => (options.rounds, scaling::run_scaling),
             Comparison::Cluster => (options.rounds, cluster::run_cluster),
             Comparison::Rates => (options.rounds, rates::run_rates),
             Comparison::Failover => (options.rounds, failover::run_failover),
