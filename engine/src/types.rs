@@ -40,7 +40,7 @@ impl fmt::Display for Revision {
 /// Sequence numbers are assigned at apply time, start at 1, have no gaps, and are the same on all members.
 /// Records and the index refer to records by sequence number rather than by byte offset, so reclaim can
 /// relocate a record without updating those references.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
 impl fmt::Display for Seq {

@@ -15,7 +15,7 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::existence::Existence;
 use crate::mvcc::scan::KeyScan;
 use crate::mvcc::view::{ReadPoint, View};
-use crate::request::{Filter, KeyRange};
+use crate::request::{Filter, KeyRange, RangeEnd};
 use crate::types::Seq;
 
 /// The number of keys that a scan counts in the time that it takes to look up one record, apart from its bytes.
@@ -63,6 +63,10 @@ impl Count {
         keys: KeyRange<'_>,
         at: ReadPoint,
     ) -> Result<Count, CacheMiss> {
+        if keys.end == RangeEnd::Single {
+            // The scan finds one key sooner than the index counts it.
+            return Ok(Count::Unknown(Existence::new(at.last, at.last, 1)));
+        }
         let count = view.index.count(keys)?;
         if at.revision == view.revision {
             return Ok(Count::Known(count as i64));
@@ -348,6 +352,27 @@ mod tests {
         store_hash_parts(&mut world);
         let (count, units) = read_page(&world, KEYS + 1, 0, 0);
         assert!(count == KEYS && units < 5 * KEYS, "{units} units for {count} keys");
+    }
+
+    #[test]
+    fn keys_that_were_created_after_the_revision_are_passed_without_a_search_of_each() {
+        const KEYS: usize = 2000;
+        for has_deletion in [false, true] {
+            let mut world = World::with_chunks(0, 1 << 20, 0, 1 << 30, 32 << 10);
+            (0..2 * KEYS).for_each(|n| put(&mut world, &name(n * 7 % KEYS), &[0; 1 << 10]));
+            if has_deletion {
+                delete(&mut world, &name(0), b"");
+            }
+            store_hash_parts(&mut world);
+            let limits: &[i64] = if has_deletion { &[0] } else { &[0, 100] };
+            for limit in limits {
+                let (count, units) = read_page(&world, 11, 0, *limit);
+                assert!(
+                    count == 10 && units < 6 * KEYS,
+                    "{units} units for {count} keys with a limit of {limit}"
+                );
+            }
+        }
     }
 
     #[test]

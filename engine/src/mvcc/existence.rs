@@ -6,7 +6,7 @@
 //! if its predecessor was live then, or is such a change itself. The [hash parts](crate::mvcc::hash::parts) name the
 //! predecessors, so no value is read.
 //!
-//! A count does not know in advance how many recreated keys it will meet. It therefore searches their chains, and follows
+//! A count does not know in advance how many new or recreated keys it will meet. It therefore searches their chains, and follows
 //! the changes in proportion to those searches, until it needs no more of them.
 
 use storage::pager::page::ReadPages;
@@ -17,7 +17,7 @@ use crate::mvcc::hash::parts;
 use crate::mvcc::view::View;
 use crate::types::Seq;
 
-/// The number of searches for recreated keys after which more changes are followed.
+/// The number of searches after which more changes are followed.
 const SEARCHES_PER_STEP: u32 = 16;
 
 /// The work of one such step, which follows about as many changes as it has units.
@@ -55,7 +55,7 @@ impl Existence {
         (self.first..self.next).contains(&seq).then(|| is_set(&self.bits, seq.0 - self.first.0))
     }
 
-    /// Counts a search that has found a recreated key, and follows more changes if that is due.
+    /// Counts the search for a key that was created after the point, and follows more changes if that is due.
     ///
     /// # Errors
     ///

@@ -15,7 +15,7 @@ use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::count::Count;
 use crate::mvcc::results::{KvList, Kvs, Pairs, RangeResponse};
-use crate::mvcc::scan::KeyScan;
+use crate::mvcc::scan::{KeyScan, RangeSize};
 use crate::mvcc::sorted::{SortKey, SortedRecord, Sorter};
 use crate::mvcc::store::StoreState;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
@@ -78,16 +78,12 @@ impl Plan {
 /// The versions that the scan has found so far.
 #[derive(Debug, Default)]
 struct Matches {
-    /// The versions to return. Beyond [`LIST_MAX`], those of an unsorted response only add to its size.
+    /// The versions to return. Beyond [`LIST_MAX`], those of an unsorted response only add to `size`.
     list: KvList,
-    /// Whether `list` lacks some of the versions that its size includes.
-    is_list_incomplete: bool,
     /// Collects the versions of a sorted response until they are moved to `list`.
     sorted: Option<Sorter>,
-    /// Number of versions that passed the filter and were fetched.
-    kept: u64,
-    /// Number of existing keys scanned, regardless of the filter and the limit.
-    counted: i64,
+    /// The keys so far. Its encoded length covers only the versions that did not fit in `list`.
+    size: RangeSize,
 }
 
 /// The result of one step of an incremental task.
@@ -275,21 +271,26 @@ impl RangeTask {
         }
         let (plan, matches) = (&self.plan, &mut self.matches);
         let fetch_max = if plan.count_only { Some(0) } else { plan.fetch_max() };
-        let wants_more = |matches: &Matches| fetch_max.is_none_or(|max| matches.kept < max);
-        if wants_more(matches) {
+        let wants_more = |matches: &Matches| fetch_max.is_none_or(|max| matches.size.kept < max);
+        let needs_only_size = |matches: &Matches| fetch_max.is_none() && matches.is_list_incomplete();
+        let needs_keys = |matches: &Matches| wants_more(matches) && !needs_only_size(matches);
+        if needs_keys(matches) {
             let has_stopped = self.scan.advance(view, budget, |key, found, kept, budget| {
                 if kept {
                     matches.add(view, plan, key, &found, budget)?;
                 }
-                matches.counted += 1;
-                Ok(wants_more(matches))
+                matches.size.existing += 1;
+                Ok(needs_keys(matches))
             })?;
-            if wants_more(matches) {
+            if needs_keys(matches) {
                 return Ok(has_stopped);
             }
         }
+        if needs_only_size(matches) {
+            return self.scan.measure(view, budget, plan.keys_only, &mut matches.size);
+        }
         match &mut self.count {
-            Count::Unknown(existence) => self.scan.count(view, budget, existence, &mut matches.counted),
+            Count::Unknown(existence) => self.scan.count(view, budget, existence, &mut matches.size.existing),
             _ => Ok(true),
         }
     }
@@ -297,14 +298,14 @@ impl RangeTask {
     fn finish(&mut self) -> RangeResponse {
         let matches = std::mem::take(&mut self.matches);
         let plan = &self.plan;
-        let count = self.count.known().unwrap_or(matches.counted);
-        let more = plan.limit.is_some_and(|limit| matches.kept > limit);
-        let pairs = plan.limit.map_or(matches.kept, |limit| matches.kept.min(limit));
-        let kvs = if matches.is_list_incomplete {
+        let count = self.count.known().unwrap_or(matches.size.existing);
+        let more = plan.limit.is_some_and(|limit| matches.size.kept > limit);
+        let pairs = plan.limit.map_or(matches.size.kept, |limit| matches.size.kept.min(limit));
+        let kvs = if matches.is_list_incomplete() {
             Kvs::Scan(Box::new(LazyKvList {
                 scan: self.scan.rewound(),
                 remaining: pairs,
-                encoded_len: matches.list.encoded_len,
+                encoded_len: matches.list.encoded_len + matches.size.encoded_len,
                 keys_only: plan.keys_only,
             }))
         } else {
@@ -362,6 +363,11 @@ impl LazyKvList {
 }
 
 impl Matches {
+    /// Returns whether `list` lacks some of the versions to return.
+    fn is_list_incomplete(&self) -> bool {
+        self.size.encoded_len > 0
+    }
+
     fn add<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
@@ -372,18 +378,17 @@ impl Matches {
     ) -> Result<(), CacheMiss> {
         let pair_bytes = if plan.keys_only { LISTED_KEY_BYTES } else { size_of::<Seq>() };
         if let Some(sorted) = &mut self.sorted {
-            let sort_key = sort_key(view, plan.target, self.kept, found, budget)?;
+            let sort_key = sort_key(view, plan.target, self.size.kept, found, budget)?;
             let key = if plan.keys_only { key.into() } else { Box::default() };
             sorted.add(sort_key, SortedRecord { key, version: *found }, budget);
-        } else if plan.limit.is_some_and(|limit| self.kept >= limit) {
+        } else if plan.limit.is_some_and(|limit| self.size.kept >= limit) {
             // One key beyond the limit is fetched only to set `more`, so it is not listed.
         } else if self.list.pairs.used_bytes() < LIST_MAX as usize * pair_bytes {
             self.list.push_version(key, found);
         } else {
-            self.list.count_version(key, found);
-            self.is_list_incomplete = true;
+            self.size.encoded_len += found.listed_len(key.len(), plan.keys_only);
         }
-        self.kept += 1;
+        self.size.kept += 1;
         Ok(())
     }
 

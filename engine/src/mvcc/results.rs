@@ -70,7 +70,7 @@ impl Pairs {
         match self {
             Pairs::Records(seqs) => seqs.push(found.seq),
             Pairs::Keys(out) => {
-                let len = found.len_without_value(key);
+                let len = found.len_without_value(key.len());
                 out.reserve(wire::message_field_len(len));
                 out.push(RANGE_KVS_FIELD << 3 | 2);
                 wire::put_varint(out, len as u64);
@@ -109,16 +109,7 @@ impl KvList {
     /// Appends the version `found` of `key` to the list of a range response.
     pub(crate) fn push_version(&mut self, key: &[u8], found: &KeyVersion) {
         self.pairs.push(key, found);
-        self.count_version(key, found);
-    }
-
-    /// Adds the size of the version `found` of `key` to `encoded_len`, without listing the version.
-    pub(crate) fn count_version(&mut self, key: &[u8], found: &KeyVersion) {
-        let len = match self.pairs {
-            Pairs::Records(_) => found.wire_len as usize,
-            Pairs::Keys(_) => found.len_without_value(key),
-        };
-        self.encoded_len += wire::message_field_len(len) as u64;
+        self.encoded_len += found.listed_len(key.len(), matches!(self.pairs, Pairs::Keys(_)));
     }
 
     /// Appends a record whose encoded `KeyValue` message is `wire_len` bytes long.

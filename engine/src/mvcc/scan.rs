@@ -31,6 +31,17 @@ impl OwnedKeys {
     }
 }
 
+/// The keys that a scan has passed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RangeSize {
+    /// The number of keys that existed, regardless of the filter and the limit.
+    pub existing: i64,
+    /// The number of those that have passed the filter and were fetched.
+    pub kept: u64,
+    /// The encoded size of the pairs to return, in bytes; see [`KvList::encoded_len`](super::results::KvList::encoded_len).
+    pub encoded_len: u64,
+}
+
 /// A resumable scan of the keys that exist in a range at one revision, in key order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyScan {
@@ -89,17 +100,15 @@ impl KeyScan {
         budget: &mut Budget,
         mut each: impl FnMut(&[u8], KeyVersion, bool, &mut Budget) -> Result<bool, CacheMiss>,
     ) -> Result<bool, CacheMiss> {
-        let mut scan = self.entries(view);
-        if view.revision == self.at.revision && view.now()? == self.at {
-            scan.skip_tombstones();
-        }
+        let mut scan = self.entries(view)?;
         loop {
             let Some((key, entry)) = scan.next()? else { return Ok(true) };
             if !budget.spend() {
                 return Ok(false);
             }
             budget.charge(key.len());
-            let should_continue = match find_version(view, key, &entry, self.at, budget)? {
+            let found = find_version(view, key, &entry, self.at, budget)?;
+            let should_continue = match found {
                 None => true,
                 Some(found) => {
                     each(key, found, self.filter.matches(found.modified.0, found.created.0), budget)?
@@ -109,10 +118,11 @@ impl KeyScan {
             if !should_continue {
                 return Ok(true);
             }
-            if entry.tombstone {
+            if found.is_none() {
                 // One unit is left for the next key, because the scan can only resume after that.
-                let last = self.at.last;
-                scan.skip_some(|next| next.tombstone && next.seq <= last && budget.0 > 1 && budget.spend());
+                scan.skip_some(|next| {
+                    view.existed_at(next, self.at) == Some(false) && budget.0 > 1 && budget.spend()
+                });
             }
         }
     }
@@ -133,16 +143,9 @@ impl KeyScan {
         existence: &mut Existence,
         count: &mut i64,
     ) -> Result<bool, CacheMiss> {
-        let (at, mut scan) = (self.at, self.entries(view));
-        // A tombstone that has come from a snapshot has the create revision 0.
+        let (at, mut scan) = (self.at, self.entries(view)?);
         let existed = |entry: EntryStart, existence: &Existence| {
-            if entry.seq <= at.last {
-                Some(!entry.tombstone)
-            } else if (1..at.revision.0).contains(&entry.created.0) {
-                Some(true)
-            } else {
-                existence.of(entry.seq)
-            }
+            view.existed_at(entry, at).or_else(|| existence.of(entry.seq))
         };
         while budget.spend() {
             // The skipped keys are added together with the next one, because the scan can only resume after that.
@@ -153,25 +156,79 @@ impl KeyScan {
                     .inspect(|existed| skipped += i64::from(*existed))
                     .is_some()
             });
-            let Some((key, entry)) = scan.next()? else { return Ok(true) };
+            let Some((key, entry)) = scan.next()? else {
+                *count += skipped;
+                return Ok(true);
+            };
             budget.charge(key.len());
             let known = existed(entry.start(), existence);
             let is_found = known.is_none() && find_version(view, key, &entry, at, budget)?.is_some();
             *count += skipped + i64::from(known.unwrap_or(is_found));
             self.move_past(key);
-            if is_found {
+            if known.is_none() {
                 existence.on_search(view, budget)?;
             }
         }
         Ok(false)
     }
 
-    /// Returns the index entries of the keys that have not been visited.
-    fn entries<'a, R: ReadPages>(&self, view: &View<'a, R>) -> EntryScan<'a, R> {
-        match &self.after {
+    /// Adds the rest of the range to `size`, which is that of a keys-only response if `keys_only` is set. Returns `true` if
+    /// the range has ended, and `false` if the budget ran out.
+    ///
+    /// Unlike `KeyScan::advance`, this assembles only a few of the keys, and so does not read the overflow pages of long ones.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] from the store. The next call visits the same key again.
+    pub(super) fn measure<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+        keys_only: bool,
+        size: &mut RangeSize,
+    ) -> Result<bool, CacheMiss> {
+        let (at, filter, mut scan) = (self.at, self.filter, self.entries(view)?);
+        let add = |size: &mut RangeSize, key_len, found: KeyVersion| {
+            size.existing += 1;
+            if filter.matches(found.modified.0, found.created.0) {
+                size.kept += 1;
+                size.encoded_len += found.listed_len(key_len, keys_only);
+            }
+        };
+        while budget.spend() {
+            // The skipped keys are added together with the next one, because the scan can only resume after that.
+            let mut with_next = *size;
+            scan.skip_some_measured(|key_len, entry| {
+                let is_skipped = entry.seq <= at.last && budget.spend();
+                if is_skipped && entry.is_live() {
+                    add(&mut with_next, key_len, KeyVersion::of_entry(entry));
+                }
+                is_skipped
+            });
+            let Some((key, entry)) = scan.next()? else {
+                *size = with_next;
+                return Ok(true);
+            };
+            budget.charge(key.len());
+            if let Some(found) = find_version(view, key, &entry, at, budget)? {
+                add(&mut with_next, key.len(), found);
+            }
+            *size = with_next;
+            self.move_past(key);
+        }
+        Ok(false)
+    }
+
+    /// Returns the index entries of the keys that have not been visited. At the newest revision, it leaves out tombstones.
+    fn entries<'a, R: ReadPages>(&self, view: &View<'a, R>) -> Result<EntryScan<'a, R>, CacheMiss> {
+        let mut scan = match &self.after {
             None => view.index.scan(self.keys()),
             Some(last) => view.index.scan_after(self.keys(), last),
+        };
+        if view.revision == self.at.revision && view.now()? == self.at {
+            scan.skip_tombstones();
         }
+        Ok(scan)
     }
 
     fn move_past(&mut self, key: &[u8]) {
@@ -190,6 +247,9 @@ fn find_version<R: ReadPages>(
     at: ReadPoint,
     budget: &mut Budget,
 ) -> Result<Option<KeyVersion>, CacheMiss> {
+    if view.existed_at(newest.start(), at) == Some(false) {
+        return Ok(None);
+    }
     if newest.seq > at.last {
         budget.pay(Budget::OLD_VERSION_UNITS);
     }

@@ -7,7 +7,7 @@ use crate::lease::record::{self, Lease};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::index::IndexView;
-use crate::mvcc::index::entry::KeyEntry;
+use crate::mvcc::index::entry::{EntryStart, KeyEntry};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
 use crate::types::{LeaseId, Revision, Seq};
@@ -66,7 +66,7 @@ pub struct KeyVersion {
 }
 
 impl KeyVersion {
-    fn of_entry(entry: &KeyEntry) -> KeyVersion {
+    pub(super) fn of_entry(entry: &KeyEntry) -> KeyVersion {
         KeyVersion {
             seq: entry.seq,
             wire_len: entry.wire_len,
@@ -77,10 +77,16 @@ impl KeyVersion {
         }
     }
 
-    /// Returns the length in bytes of the encoded `KeyValue` of this version of `key`, without its value.
-    pub(crate) fn len_without_value(&self, key: &[u8]) -> usize {
+    /// Returns the length in bytes of the encoded `KeyValue` of this version without its value, if the key has `key_len` bytes.
+    pub(crate) fn len_without_value(&self, key_len: usize) -> usize {
         let numbers = [self.created.0, self.modified.0, self.version, self.lease.0];
-        wire::bytes_field_len(key.len()) + numbers.into_iter().map(wire::int_field_len).sum::<usize>()
+        wire::bytes_field_len(key_len) + numbers.into_iter().map(wire::int_field_len).sum::<usize>()
+    }
+
+    /// Returns the bytes that this version takes in a range response, if the key has `key_len` bytes.
+    pub(super) fn listed_len(&self, key_len: usize, keys_only: bool) -> u64 {
+        let len = if keys_only { self.len_without_value(key_len) } else { self.wire_len as usize };
+        wire::message_field_len(len) as u64
     }
 }
 
@@ -88,6 +94,23 @@ impl<R> View<'_, R> {
     /// Returns the view's current revision and compaction revision.
     pub fn state(&self) -> StoreState {
         StoreState { revision: self.revision, compacted: self.compacted }
+    }
+
+    /// Returns whether a key existed at `at`, if its index entry `newest` tells that without a search of the history.
+    ///
+    /// A key that was created later may have existed before, unless nothing at all has been deleted since.
+    #[inline]
+    pub(super) fn existed_at(&self, newest: EntryStart, at: ReadPoint) -> Option<bool> {
+        // A tombstone that has come from a snapshot has the create revision 0.
+        if newest.seq <= at.last {
+            Some(!newest.tombstone)
+        } else if (1..at.revision.0).contains(&newest.created.0) {
+            Some(true)
+        } else if newest.created > at.revision && !self.history.may_have_deletion_after(at.last) {
+            Some(false)
+        } else {
+            None
+        }
     }
 }
 
@@ -154,19 +177,23 @@ impl<'a, R: ReadPages> View<'a, R> {
         Ok(parsed.transpose()?.map(|(_, lease)| lease))
     }
 
-    /// Returns the lease that follows `after` in the lease table, or the first one if `after` is `None`.
+    /// Iterates over the leases that follow `after` in the lease table, or over all of them if `after` is `None`.
     ///
-    /// # Errors
-    ///
-    /// Returns a [`CacheMiss`] if an index page must be loaded first, or if the row is malformed.
-    pub fn lease_after(&self, after: Option<LeaseId>) -> Result<Option<LeaseId>, CacheMiss> {
+    /// An item is a [`CacheMiss`] if an index page must be loaded first, or if its row is malformed.
+    pub fn leases_after(
+        &self,
+        after: Option<LeaseId>,
+    ) -> impl Iterator<Item = Result<LeaseId, CacheMiss>> + use<'a, R> {
         let mut rows = match after {
             None => self.index.rows(Table::Lease, &[]),
             Some(id) => self.index.rows_after(Table::Lease, &[], &record::row(id)),
         };
-        let Some((key, value)) = rows.next()? else { return Ok(None) };
-        let malformed = || CacheMiss::Corrupt(format!("malformed lease table row {key:?}"));
-        Ok(Some(record::parse_row(key, &value).ok_or_else(malformed)?.0))
+        let mut next = move || {
+            let Some((key, value)) = rows.next()? else { return Ok(None) };
+            let malformed = || CacheMiss::Corrupt(format!("malformed lease table row {key:?}"));
+            Ok(Some(record::parse_row(key, &value).ok_or_else(malformed)?.0))
+        };
+        std::iter::from_fn(move || next().transpose())
     }
 
     /// Returns the revision to which a restore last bumped the store, or `None` if it was never bumped.

@@ -23,6 +23,8 @@ use crate::types::Seq;
 pub(crate) enum HistoryDelta {
     /// Records or padding were appended to the active chunk.
     Appended(ChunkAppend),
+    /// Keys were deleted, the last of them by the record with this sequence number.
+    Deleted(Seq),
     /// The active chunk was finished.
     Finished(FinishedChunk),
     /// The chunk that starts at this sequence number was evicted from the cache.
@@ -69,6 +71,8 @@ pub(super) struct DeltaTracker {
     /// Number of bytes and table rows of the active chunk that earlier deltas covered.
     bytes: usize,
     rows: usize,
+    /// The last deletion that earlier deltas covered.
+    last_deletion: Seq,
 }
 
 /// The data that the replica thread returns to a frontend thread after a cache miss. Parts that are not in
@@ -132,6 +136,10 @@ impl History {
             tracker.bytes = active.filled();
             tracker.rows = active.table().len();
         }
+        let last_deletion = self.records.last_deletion;
+        if std::mem::replace(&mut tracker.last_deletion, last_deletion) != last_deletion {
+            deltas.push(HistoryDelta::Deleted(last_deletion));
+        }
         deltas
     }
 }
@@ -151,6 +159,7 @@ impl Records {
         }
         copy.last_seq = self.last_seq;
         copy.last_main = self.last_main;
+        copy.last_deletion = self.last_deletion;
         copy
     }
 
@@ -171,6 +180,7 @@ impl Records {
                 self.last_main = main;
                 self.active = Some(active);
             }
+            HistoryDelta::Deleted(seq) => self.last_deletion = seq,
             HistoryDelta::Finished(slot) => {
                 self.active = None;
                 self.last_seq = slot.info.last_seq;

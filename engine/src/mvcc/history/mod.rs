@@ -241,6 +241,7 @@ impl History {
         let mut history = History::new(config);
         history.records.last_seq = Seq(mark.last_seq);
         history.records.last_main = Revision(mark.last_main);
+        history.records.last_deletion = Seq(mark.last_seq);
         history.segment = mark.segment;
         history.offset = mark.offset;
         let files = disk.list().map_err(HistoryError::Disk)?;
@@ -413,6 +414,9 @@ impl History {
         self.active_with_space(record::HEADER_LEN + new.wire_len(), seq, new.main).append(seq, jump, new);
         self.records.last_seq = seq;
         self.records.last_main = new.main;
+        if matches!(new.change, Change::Delete) {
+            self.records.last_deletion = seq;
+        }
         self.in_transaction = true;
         seq
     }

@@ -25,6 +25,8 @@ pub struct Records {
     pub(super) active: Option<ActiveChunk>,
     pub(super) last_seq: Seq,
     pub(super) last_main: Revision,
+    /// A sequence number that no tombstone exceeds. After a start, it is that of the checkpoint's last record.
+    pub(super) last_deletion: Seq,
     pub(super) cold: ColdRecords,
     pub(super) bookmarks: Bookmarks,
     /// The counts that this thread has derived from these records.
@@ -39,6 +41,7 @@ impl Default for Records {
             active: None,
             last_seq: Seq(0),
             last_main: Revision::INITIAL,
+            last_deletion: Seq(0),
             cold: ColdRecords::default(),
             bookmarks: Bookmarks::default(),
             recent_counts: RecentCounts::default(),
@@ -50,6 +53,11 @@ impl Records {
     /// Returns the sequence number of the last record, or 0 if the history is empty.
     pub fn last_seq(&self) -> Seq {
         self.last_seq
+    }
+
+    /// Returns `false` if it is certain that no key has been deleted after record `seq`.
+    pub(crate) fn may_have_deletion_after(&self, seq: Seq) -> bool {
+        self.last_deletion > seq
     }
 
     /// Returns record `seq`, or `None` if it was reclaimed or has not been written.

@@ -110,12 +110,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
             }
         };
         let Some(Leaf { page_no, node, next, entered, .. }) = &mut self.leaf else { return Ok(None) };
-        // Do everything that can fail before changing the cursor, so that a miss leaves its position intact.
         let value = found(self.pages, *page_no, entry.payload)?;
-        let mut tail = Vec::new();
-        if let Some(chain) = entry.tail {
-            overflow::read(self.pages, chain, &mut tail)?;
-        }
         if *entered {
             self.key.truncate(node.prefix().len());
         } else {
@@ -123,21 +118,25 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
             self.key.extend_from_slice(node.prefix());
         }
         entry.append_suffix(&mut self.key);
-        self.key.extend_from_slice(&tail);
         *entered = true;
+        if let Some(chain) = entry.tail {
+            // After a miss, the next call assembles the same key again.
+            overflow::read(self.pages, chain, &mut self.key)?;
+        }
         *next += 1;
         Ok(Some(Item { page: *page_no, key: &self.key, value: value.value, live: value.live }))
     }
 
-    /// Passes over the next entries while `is_skipped` returns `true` for their values, without assembling their keys.
+    /// Passes over the next entries while `is_skipped` returns `true` for the lengths of their keys and their values,
+    /// without assembling the keys.
     ///
-    /// It stops before the last entry of the current leaf, and before an entry that is invalid or has an overflow chain.
-    pub(super) fn skip_in_leaf(&mut self, mut is_skipped: impl FnMut(&[u8]) -> bool) {
+    /// It stops before the last entry of the current leaf, and before an entry that is invalid or whose value overflows.
+    pub(super) fn skip_in_leaf(&mut self, mut is_skipped: impl FnMut(usize, &[u8]) -> bool) {
         let Some(Leaf { node, next, end, .. }) = &mut self.leaf else { return };
         while *next + 1 < *end
             && let Ok(entry) = node.entry(*next)
             && !entry.payload.chained
-            && is_skipped(entry.payload.bytes)
+            && is_skipped(node.prefix().len() + entry.len_after_prefix(), entry.payload.bytes)
         {
             *next += 1;
         }

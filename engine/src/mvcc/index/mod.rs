@@ -428,7 +428,18 @@ impl<R: ReadPages> EntryScan<'_, R> {
     /// fraction of the time of [`EntryScan::next`].
     pub(crate) fn skip_some(&mut self, mut is_skipped: impl FnMut(EntryStart) -> bool) {
         self.cursor
-            .skip_in_leaf(|value| EntryStart::decode(value).is_some_and(|(start, _)| is_skipped(start)));
+            .skip_in_leaf(|_, value| EntryStart::decode(value).is_some_and(|(start, _)| is_skipped(start)));
+    }
+
+    /// Works like [`EntryScan::skip_some`], but passes the length of each key and its whole entry to `is_skipped`.
+    pub(crate) fn skip_some_measured(&mut self, mut is_skipped: impl FnMut(usize, &KeyEntry) -> bool) {
+        // A key in the tree begins with the byte of its table.
+        self.cursor.skip_in_leaf(|key_len, value| {
+            key_len
+                .checked_sub(1)
+                .zip(KeyEntry::decode(value))
+                .is_some_and(|(len, entry)| is_skipped(len, &entry))
+        });
     }
 
     /// Returns the next key and its newest version, or `None` at the end of the range.

@@ -232,6 +232,11 @@ impl Entry<'_> {
         out.extend_from_slice(self.rest);
     }
 
+    /// Returns the length of the key without the page's prefix, in bytes.
+    pub(super) fn len_after_prefix(&self) -> usize {
+        self.suffix_len + self.tail.map_or(0, |tail| tail.len as usize)
+    }
+
     /// Returns the size of the entry including its slot, in bytes.
     pub(super) fn size(&self) -> usize {
         let tail = if self.tail.is_some() { CHAIN } else { 0 };

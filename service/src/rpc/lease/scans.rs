@@ -81,7 +81,7 @@ impl LeaseKeyScan {
     }
 }
 
-/// The cost of finding and authorizing one lease, in units of [`Budget`]. It takes a few index lookups.
+/// The cost of finding and authorizing one lease, in units of [`Budget`]. It takes a few lookups.
 const LEASE_COST: u32 = 8;
 
 /// A `LeaseLeases` response in preparation. It lists the leases by expiry time, as etcd does.
@@ -111,9 +111,10 @@ impl LeaseListScan {
         replica: &Replica,
         budget: &mut Budget,
     ) -> Result<Progress<Vec<u8>>, HandlerStop> {
+        let mut leases = replica.view().leases_after(self.last);
         while self.response.is_empty() && budget.0 > 0 {
             budget.pay(LEASE_COST);
-            let Some(id) = replica.view().lease_after(self.last)? else {
+            let Some(id) = leases.next().transpose()? else {
                 let header = Header::current(replica);
                 self.response.extend_from_slice(header.field().as_slice());
                 break;
