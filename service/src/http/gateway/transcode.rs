@@ -35,13 +35,14 @@ pub(super) fn write_message(
         let (kind, mut fields) = (field.kind(), Fields::new(message, "response"));
         let Some(first) = next_value(&mut fields, &field, &kind)? else { continue };
         let is_default = matches!(first, WireValue::Number(0) | WireValue::Bytes([]));
-        if is_default && !field.is_list() && !field.supports_presence() {
+        let is_list = field.is_list();
+        if is_default && !is_list && !field.supports_presence() {
             continue;
         }
-        write!(out, "{separator}\"{}\":{}", field.name(), if field.is_list() { "[" } else { "" })?;
+        write_all(out, [separator, "\"", field.name(), if is_list { "\":[" } else { "\":" }])?;
         separator = ",";
         write_value(&kind, first, out)?;
-        if field.is_list() {
+        if is_list {
             while let Some(value) = next_value(&mut fields, &field, &kind)? {
                 out.write_all(b",")?;
                 write_value(&kind, value, out)?;
@@ -50,6 +51,11 @@ pub(super) fn write_message(
         }
     }
     out.write_all(b"}")
+}
+
+/// Writes `pieces` in order, which takes a fraction of the time of `write!`.
+fn write_all<const N: usize>(out: &mut impl Write, pieces: [&str; N]) -> io::Result<()> {
+    pieces.into_iter().try_for_each(|piece| out.write_all(piece.as_bytes()))
 }
 
 /// Skips to the next occurrence of `field`, whose type is `kind`, and returns its value.
@@ -85,7 +91,9 @@ fn write_value(kind: &Kind, value: WireValue<'_>, out: &mut impl Write) -> io::R
             encoder.write_all(bytes)?;
             encoder.finish()?.write_all(b"\"")
         }
-        (Kind::Int64, WireValue::Number(number)) => write!(out, "\"{number}\""),
+        (Kind::Int64, WireValue::Number(number)) => {
+            write_all(out, ["\"", itoa::Buffer::new().format(number), "\""])
+        }
         (Kind::Uint64, WireValue::Number(number)) => write!(out, "\"{}\"", number as u64),
         (Kind::Uint32, WireValue::Number(number)) => write!(out, "{}", number as u32),
         (Kind::Bool, WireValue::Number(number)) => write!(out, "{}", number != 0),
