@@ -245,6 +245,9 @@ mod tests {
             let key = format!("k{n:02}");
             world.run(&Write::Put(Put { key: key.as_bytes(), value: &value, ..Put::default() })).unwrap();
         }
+        // Without a later deletion, the index alone would show that the newer keys did not exist.
+        let delete = DeleteRange { keys: KeyRange::new(b"k99", b""), prev_kv: false };
+        world.run(&Write::DeleteRange(delete)).unwrap();
         let all = KeyRange::new(b"k", b"l");
         let view = world.store.view();
         let mut count = Count::new(&view, all, view.at(Revision(78)).unwrap()).unwrap();
@@ -252,7 +255,7 @@ mod tests {
         assert_eq!(count.advance(&view, all, &mut Budget(100)), Ok(true));
         assert!(matches!(count, Count::Unknown(_)), "{count:?}");
         let range = Range { revision: 78, count_only: true, ..Range::of(all) };
-        assert_eq!(world.range(&range).unwrap().to_string(), "range@101 77");
+        assert_eq!(world.range(&range).unwrap().to_string(), "range@102 77");
         assert!(world.history_misses > 0);
     }
 
