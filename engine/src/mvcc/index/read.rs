@@ -90,8 +90,8 @@ pub(super) fn prefetch_leaf<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) {
     }
 }
 
-/// Counts the live keys in `from..to`, or from `from` to the end if `to` is `None`. It descends once for each
-/// bound.
+/// Counts the live keys in `from..to`, or from `from` to the end if `to` is `None`. It opens only the pages on the paths
+/// to both bounds.
 ///
 /// # Errors
 ///
@@ -102,30 +102,49 @@ pub(super) fn count<R: ReadPages>(
     from: &[u8],
     to: Option<&[u8]>,
 ) -> Result<u64, Error> {
-    let below_to = match to {
+    let to = match to {
         Some(to) if to <= from => return Ok(0),
-        Some(to) => live_below(pages, root, to)?,
-        None => root.live,
+        Some(to) => to,
+        None => return Ok(root.live.saturating_sub(live_below(pages, root.page, root.height, from)?)),
     };
-    Ok(below_to.saturating_sub(live_below(pages, root, from)?))
-}
-
-/// Counts the live keys that are less than `key`.
-fn live_below<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<u64, Error> {
-    let mut sum = 0u64;
+    // The keys to the left of the part that both paths share need not be added up.
     let mut page_no = root.page;
     for level in (0..root.height).rev() {
         let node = open(pages, page_no, level == 0)?;
-        let end = if level == 0 {
-            node.search(pages, key)?.unwrap_or_else(|insert_at| insert_at)
-        } else {
-            let slot = node.route(pages, key)?;
+        let (first, last) = (slot_of(pages, &node, from)?, slot_of(pages, &node, to)?);
+        if level == 0 {
+            return node.live(first..last);
+        }
+        page_no = node.child(first)?.page;
+        if first != last {
+            let below_to = live_below(pages, node.child(last)?.page, level, to)?;
+            let below_from = live_below(pages, page_no, level, from)?;
+            return Ok(node.live(first..last)?.wrapping_add(below_to).saturating_sub(below_from));
+        }
+    }
+    Ok(0)
+}
+
+/// Counts the live keys that are less than `key` in the subtree of `height` levels whose root is `page_no`.
+fn live_below<R: ReadPages>(pages: &R, mut page_no: PageNo, height: u32, key: &[u8]) -> Result<u64, Error> {
+    let mut sum = 0u64;
+    for level in (0..height).rev() {
+        let node = open(pages, page_no, level == 0)?;
+        let slot = slot_of(pages, &node, key)?;
+        sum = sum.wrapping_add(node.live(0..slot)?);
+        if level > 0 {
             page_no = node.child(slot)?.page;
-            slot
-        };
-        sum = sum.wrapping_add(node.live(0..end)?);
+        }
     }
     Ok(sum)
+}
+
+/// Returns the slot of `node` before which all keys are less than `key`: its place in a leaf, or else its child.
+fn slot_of<R: ReadPages>(pages: &R, node: &Node<'_>, key: &[u8]) -> Result<usize, Error> {
+    if node.is_leaf() {
+        return Ok(node.search(pages, key)?.unwrap_or_else(|insert_at| insert_at));
+    }
+    node.route(pages, key)
 }
 
 /// The number of children that [`estimate_leaves`] assumes of an inner page that it does not open.
@@ -159,7 +178,7 @@ pub(super) fn estimate_first_leaves<R: ReadPages>(
     from: &[u8],
     live_count: u64,
 ) -> Result<u64, Error> {
-    let mut rank = live_below(pages, root, from)?.saturating_add(live_count);
+    let mut rank = live_below(pages, root.page, root.height, from)?.saturating_add(live_count);
     leaves_between(pages, root, from, |node| {
         let mut slot = 0;
         while slot + 1 < node.count()
