@@ -11,8 +11,11 @@ use crate::mvcc::index::EntryScan;
 use crate::mvcc::index::entry::{EntryStart, KeyEntry};
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::request::{Filter, KeyRange};
-use crate::types::Revision;
+use crate::types::{Revision, Seq};
 pub(crate) use storage::sched::Budget;
+
+/// The number of keys for which a scan at an old revision prefetches records at once.
+const PREFETCHED_KEYS: usize = 32;
 
 /// An owned copy of a key range, because a scan outlives the buffer of its request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +121,7 @@ impl KeyScan {
             if !should_continue {
                 return Ok(true);
             }
+            prefetch_versions(view, &mut scan, &entry, self.at);
             if found.is_none() {
                 // One unit is left for the next key, because the scan can only resume after that.
                 scan.skip_some(|next| {
@@ -215,6 +219,7 @@ impl KeyScan {
             }
             *size = with_next;
             self.move_past(key);
+            prefetch_versions(view, &mut scan, &entry, at);
         }
         Ok(false)
     }
@@ -254,6 +259,26 @@ fn find_version<R: ReadPages>(
         budget.pay(Budget::OLD_VERSION_UNITS);
     }
     view.version_at(key, newest, at)
+}
+
+/// Prefetches what [`find_version`] will read for the next keys of `scan`, if it has searched the history for the last one,
+/// whose entry is `last`. A search misses the CPU's cache four times in a row, but the misses of several keys can overlap.
+#[inline]
+fn prefetch_versions<R: ReadPages>(
+    view: &View<'_, R>,
+    scan: &mut EntryScan<'_, R>,
+    last: &KeyEntry,
+    at: ReadPoint,
+) {
+    let needs_search = |entry: &EntryStart| entry.seq > at.last && view.existed_at(*entry, at) != Some(false);
+    if needs_search(&last.start()) {
+        let (mut newest, mut len) = ([Seq::default(); PREFETCHED_KEYS], 0);
+        scan.look_ahead(PREFETCHED_KEYS).filter(needs_search).for_each(|entry| {
+            newest[len] = entry.seq;
+            len += 1;
+        });
+        view.history.prefetch_searches(&newest[..len]);
+    }
 }
 
 #[cfg(test)]
@@ -315,7 +340,7 @@ mod tests {
         let view = world.store.view();
         let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
         let mut seen = Vec::new();
-        let mut miss = Some(CacheMiss::Record(crate::types::Seq(2)));
+        let mut miss = Some(CacheMiss::Record(Seq(2)));
         let mut each = |_: &[u8], found: KeyVersion, _: bool, _: &mut Budget| {
             if found.seq.0 == 2
                 && let Some(miss) = miss.take()

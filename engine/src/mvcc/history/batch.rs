@@ -9,7 +9,7 @@
 use storage::pager;
 
 use super::directory::FinishedChunk;
-use super::record::Record;
+use super::record::{HEADER_LEN, Record};
 use super::records::Records;
 use crate::mvcc::CacheMiss;
 use crate::types::Seq;
@@ -25,6 +25,9 @@ const PIPELINE_LEN: usize = RESULT_STEPS + 1;
 /// The number of bytes to prefetch at the start of a record. The CPU prefetches the rest of a longer record
 /// by itself while it is read.
 const PREFETCH_BYTES_MAX: usize = 512;
+
+/// The number of bytes at the start of a record that a search is expected to read: the header, and the fields before the value.
+const SEARCHED_BYTES: usize = HEADER_LEN + 64;
 
 impl Records {
     /// Returns the result of [`Records::record`] for each of `seqs`, in order, but takes less time.
@@ -53,6 +56,22 @@ impl Records {
                 (seq, None) => self.record(seq),
             })
         })
+    }
+
+    /// Starts moving into the CPU's cache the records that [`Records::version_at`] reads first for keys whose newest
+    /// records are `newest`: those records, and the ones that they have replaced.
+    ///
+    /// Only cached chunks are considered, because a mapped record would have to be verified first.
+    pub(crate) fn prefetch_searches(&self, newest: &[Seq]) {
+        let cached = |seq| {
+            let slot = self.finished.find_by_seq(seq)?;
+            let row = slot.table.as_ref()?.find(seq)?;
+            slot.bytes.as_ref()?.get(row.offset as usize..)
+        };
+        let prefetch_start = |bytes: &[u8]| pager::prefetch(&bytes[..bytes.len().min(SEARCHED_BYTES)]);
+        let records = || newest.iter().filter_map(|&seq| cached(seq));
+        records().for_each(prefetch_start);
+        records().filter_map(|bytes| cached(Record::trusted(bytes).prev()?)).for_each(prefetch_start);
     }
 }
 

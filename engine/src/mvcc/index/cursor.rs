@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use storage::pager::page::{PageNo, ReadPages};
+use storage::pager::prefetch;
 
 use super::node::Node;
 use super::read::{Path, PathStep, found, open};
@@ -46,6 +47,8 @@ struct Leaf<'a> {
     end: usize,
     /// Whether the cursor's `key` came from this leaf, so that it already starts with the leaf's prefix.
     entered: bool,
+    /// The slot after the last one that [`Cursor::look_ahead`] has returned.
+    looked_ahead: usize,
 }
 
 /// An entry that a [`Cursor`] returns.
@@ -142,6 +145,18 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         }
     }
 
+    /// Returns the inline values of up to `count` of the next entries in the current leaf, without moving the cursor.
+    ///
+    /// It returns nothing until the cursor has passed the entries that the previous call has returned.
+    pub(super) fn look_ahead(&mut self, count: usize) -> impl Iterator<Item = &'a [u8]> {
+        let leaf = self.leaf.as_mut().filter(|leaf| leaf.next >= leaf.looked_ahead);
+        let entries = leaf.into_iter().flat_map(move |leaf| {
+            leaf.looked_ahead = leaf.end.min(leaf.next + count);
+            (leaf.next..leaf.looked_ahead).filter_map(|slot| leaf.node.entry(slot).ok())
+        });
+        entries.filter(|entry| !entry.payload.chained).map(|entry| entry.payload.bytes)
+    }
+
     /// Descends to the first leaf of the scan. Returns `false` if the tree is empty.
     fn start(&mut self) -> Result<bool, Error> {
         if self.root.height == 0 {
@@ -185,6 +200,8 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
             path.push(PathStep { page: page_no, slot })?;
             page_no = inner.child(slot)?.page;
         }
+        // The entries lie in the order of their insertion, which the CPU cannot predict.
+        prefetch(self.pages.page(page_no)?);
         self.enter(path, page_no, open(self.pages, page_no, true)?, 0)?;
         Ok(true)
     }
@@ -207,7 +224,7 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
             Some(end) => node.search(self.pages, end)?.unwrap_or_else(|insert_at| insert_at),
         };
         self.path = path;
-        self.leaf = Some(Leaf { page_no, node, next, end, entered: false });
+        self.leaf = Some(Leaf { page_no, node, next, end, entered: false, looked_ahead: 0 });
         Ok(())
     }
 }

@@ -442,6 +442,12 @@ impl<R: ReadPages> EntryScan<'_, R> {
         });
     }
 
+    /// Returns the newest versions of up to `count` of the next keys, so that the caller can prefetch for them. It returns
+    /// nothing until the scan has passed the keys of the previous call.
+    pub(crate) fn look_ahead(&mut self, count: usize) -> impl Iterator<Item = EntryStart> {
+        self.cursor.look_ahead(count).filter_map(|value| Some(EntryStart::decode(value)?.0))
+    }
+
     /// Returns the next key and its newest version, or `None` at the end of the range.
     ///
     /// # Errors
