@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::rand::{self, SystemRandom};
 use bytes::Bytes;
 use engine::mvcc::RowKey;
@@ -34,7 +34,7 @@ impl Spool {
     pub(crate) fn encrypted() -> Result<Spool, Error> {
         let key: [u8; 32] =
             rand::generate(&SystemRandom::new()).expect("the kernel has random bytes").expose();
-        let key = UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the key has the right length");
+        let key = UnboundKey::new(&AES_256_GCM, &key).expect("the key has the right length");
         Ok(Spool { key: Some(Arc::new(LessSafeKey::new(key))), ..Spool::new()? })
     }
 
