@@ -13,7 +13,8 @@ pub(crate) struct SharedSockets<L = ()>(Arc<Mutex<HashMap<RawFd, L>>>);
 #[derive(Debug)]
 pub(crate) struct SharedSocket<L = ()> {
     sockets: SharedSockets<L>,
-    descriptor: RawFd,
+    /// The descriptor, unless the socket has been closed during [`SharedSocket::guard`].
+    descriptor: Option<RawFd>,
 }
 
 impl<L> Default for SharedSockets<L> {
@@ -39,7 +40,7 @@ impl<L> SharedSockets<L> {
     pub(crate) fn add_labelled(&self, stream: &impl AsFd, label: L) -> SharedSocket<L> {
         let descriptor = stream.as_fd().as_raw_fd();
         self.lock().insert(descriptor, label);
-        SharedSocket { sockets: SharedSockets(Arc::clone(&self.0)), descriptor }
+        SharedSocket { sockets: SharedSockets(Arc::clone(&self.0)), descriptor: Some(descriptor) }
     }
 
     /// Shuts down and removes the sockets whose labels `select` accepts, and returns their number. Their owner later
@@ -60,8 +61,43 @@ impl<L> SharedSockets<L> {
     }
 }
 
+impl<L> SharedSocket<L> {
+    /// Runs `convert`, which closes the socket if it fails. The socket then leaves the set before another thread can
+    /// shut down its descriptor, which may already have been reused.
+    pub(crate) fn guard<T, E>(&mut self, convert: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        let mut descriptors = self.sockets.lock();
+        convert().inspect_err(|_| {
+            if let Some(descriptor) = self.descriptor.take() {
+                descriptors.remove(&descriptor);
+            }
+        })
+    }
+}
+
 impl<L> Drop for SharedSocket<L> {
     fn drop(&mut self) {
-        self.sockets.lock().remove(&self.descriptor);
+        if let Some(descriptor) = self.descriptor {
+            self.sockets.lock().remove(&descriptor);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn only_a_failed_conversion_removes_a_socket_and_spares_the_next_owner_of_its_descriptor() {
+        let (sockets, (stream, _peer)) = (SharedSockets::default(), UnixStream::pair().unwrap());
+        let mut first = sockets.add(&stream);
+        assert_eq!(first.guard(|| Ok::<_, ()>(7)), Ok(7));
+        assert_eq!(sockets.lock().len(), 1);
+        assert_eq!(first.guard(|| Err::<(), _>(7)), Err(7));
+        assert_eq!(sockets.shut_down_all(), 0);
+        let _second = sockets.add(&stream);
+        drop(first);
+        assert_eq!(sockets.shut_down_all(), 1);
     }
 }

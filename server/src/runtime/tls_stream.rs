@@ -44,8 +44,12 @@ pub struct TlsStream<S> {
 impl<S> TlsStream<S> {
     /// Replaces the socket with the result of `convert`, which must keep its descriptor. A blocked writer is forgotten.
     pub(super) fn map_socket<T>(self, convert: impl FnOnce(S) -> io::Result<T>) -> io::Result<TlsStream<T>> {
-        let TlsStream { _revocable, _presented, socket, session, blocked: _ } = self;
-        Ok(TlsStream { socket: convert(socket)?, _revocable, _presented, session, blocked: false })
+        let TlsStream { _revocable: mut revocable, _presented, socket, session, blocked: _ } = self;
+        let socket = match &mut revocable {
+            Some(shared) => shared.guard(|| convert(socket))?,
+            None => convert(socket)?,
+        };
+        Ok(TlsStream { _revocable: revocable, _presented, socket, session, blocked: false })
     }
 }
 
