@@ -40,10 +40,10 @@ impl Writer {
         cluster.pause(self.member, true)?;
         for n in self.count..self.count + count {
             let (key, value) = (format!("{}/{n}", self.member).into_bytes(), vec![n as u8; VALUE_LEN]);
-            streams.push(
-                self.client
-                    .start("/etcdserverpb.KV/Put", &pb::PutRequest { key, value, ..Default::default() })?,
-            );
+            streams.push(self.client.start(
+                "/etcdserverpb.KV/Put",
+                &pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() },
+            )?);
         }
         cluster.pause(self.member, false)?;
         self.count += count;
