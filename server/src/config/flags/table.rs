@@ -418,7 +418,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              supports it."),
         define("kontiki-threads", Uint, "0", Supported,
             "Number of threads that serve clients, including the thread that runs Raft and writes the WAL. \
-             0 chooses a number that suits the host."),
+             Values above 32 mean 32. With 3 or more, one further thread replicates writes. 0 chooses a \
+             number that suits the host."),
         define("kontiki-wal-sync", OneOf(&["auto", "dsync", "fdatasync"]), "auto", Supported,
             "Method that makes WAL writes durable: dsync writes with O_DSYNC, fdatasync calls fdatasync \
              after each write, and auto chooses by measuring the disk at startup. On file systems other \
