@@ -247,7 +247,7 @@ impl History {
     }
 
     /// Counts record `seq` as obsolete, and lets the next rewrite of its chunk drop it unread. No read may ever need it
-    /// again, and [`History::require_size`] must have succeeded.
+    /// again, and `History::require_size` must have succeeded.
     ///
     /// If the record is in a finished chunk, returns that chunk's first sequence number, because its index
     /// row must be updated.
