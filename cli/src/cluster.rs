@@ -93,7 +93,7 @@ const ADVICE: [(&str, &str); 18] = [
         "permission denied",
         "Use another --user, or grant the permission with `etcdctl role grant-permission`.",
     ),
-    ("database space exceeded", "The NOSPACE alarm is active. Run `kontiki status` to see what to do."),
+    ("database space exceeded", "The quota or a disk is full. Run `kontiki status` to see what to do."),
     ("has been compacted", "That revision is no longer in the history. Read a newer one."),
     ("requested lease not found", "The lease has expired, or --lease is not its ID in hexadecimal."),
     ("not supported for learner", "Give the client URL of a voting member in --endpoints."),
