@@ -7,15 +7,13 @@ use storage::pager::page::ReadPages;
 
 use crate::mvcc::CacheMiss;
 use crate::mvcc::existence::Existence;
+use crate::mvcc::history::SEARCHES_MAX;
 use crate::mvcc::index::EntryScan;
 use crate::mvcc::index::entry::{EntryStart, KeyEntry};
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::request::{Filter, KeyRange};
-use crate::types::{Revision, Seq};
+use crate::types::Revision;
 pub(crate) use storage::sched::Budget;
-
-/// The number of keys for which a scan at an old revision prefetches records at once.
-const PREFETCHED_KEYS: usize = 32;
 
 /// An owned copy of a key range, because a scan outlives the buffer of its request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -272,12 +270,10 @@ fn prefetch_versions<R: ReadPages>(
 ) {
     let needs_search = |entry: &EntryStart| entry.seq > at.last && view.existed_at(*entry, at) != Some(false);
     if needs_search(&last.start()) {
-        let (mut newest, mut len) = ([Seq::default(); PREFETCHED_KEYS], 0);
-        scan.look_ahead(PREFETCHED_KEYS).filter(needs_search).for_each(|entry| {
-            newest[len] = entry.seq;
-            len += 1;
-        });
-        view.history.prefetch_searches(&newest[..len]);
+        let mut newest = scan.look_ahead(SEARCHES_MAX).filter(needs_search).map(|entry| entry.seq).peekable();
+        if newest.peek().is_some() {
+            view.history.prefetch_searches(newest, at.last);
+        }
     }
 }
 
@@ -286,6 +282,7 @@ mod tests {
     use super::*;
     use crate::apply::tests::world::World;
     use crate::request::{DeleteRange, Put, Write};
+    use crate::types::Seq;
 
     fn put(world: &mut World, key: &str) {
         world.run(&Write::Put(Put { key: key.as_bytes(), ..Put::default() })).unwrap();

@@ -9,7 +9,7 @@
 use storage::pager;
 
 use super::directory::FinishedChunk;
-use super::record::{HEADER_LEN, Record};
+use super::record::{self, HEADER_LEN, Record};
 use super::records::Records;
 use crate::mvcc::CacheMiss;
 use crate::types::Seq;
@@ -28,6 +28,12 @@ const PREFETCH_BYTES_MAX: usize = 512;
 
 /// The number of bytes at the start of a record that a search is expected to read: the header, and the fields before the value.
 const SEARCHED_BYTES: usize = HEADER_LEN + 64;
+
+/// The number of searches whose records are prefetched at once.
+pub(crate) const SEARCHES_MAX: usize = 32;
+
+/// The number of a key's older versions that are prefetched for a search. Two reach back across a deletion and a new creation.
+const OLDER_VERSIONS_MAX: usize = 2;
 
 impl Records {
     /// Returns the result of [`Records::record`] for each of `seqs`, in order, but takes less time.
@@ -58,20 +64,34 @@ impl Records {
         })
     }
 
-    /// Starts moving into the CPU's cache the records that [`Records::version_at`] reads first for keys whose newest
-    /// records are `newest`: those records, and the ones that they have replaced.
-    ///
-    /// Only cached chunks are considered, because a mapped record would have to be verified first.
-    pub(crate) fn prefetch_searches(&self, newest: &[Seq]) {
-        let cached = |seq| {
-            let slot = self.finished.find_by_seq(seq)?;
-            let row = slot.table.as_ref()?.find(seq)?;
-            slot.bytes.as_ref()?.get(row.offset as usize..)
-        };
-        let prefetch_start = |bytes: &[u8]| pager::prefetch(&bytes[..bytes.len().min(SEARCHED_BYTES)]);
-        let records = || newest.iter().filter_map(|&seq| cached(seq));
-        records().for_each(prefetch_start);
-        records().filter_map(|bytes| cached(Record::trusted(bytes).prev()?)).for_each(prefetch_start);
+    /// Starts moving into the CPU's cache the records that [`Records::version_at`] reads first when it searches up to `last`
+    /// for keys whose newest records are `newest`. At most [`SEARCHES_MAX`] keys are considered.
+    pub(crate) fn prefetch_searches(&self, newest: impl Iterator<Item = Seq>, last: Seq) {
+        let mut records = self.prefetch_together(newest);
+        for _ in 0..OLDER_VERSIONS_MAX {
+            let passed = records.into_iter().flatten().filter(|(seq, _)| *seq > last);
+            records = self.prefetch_together(passed.filter_map(|(_, bytes)| record::claimed_prev(bytes)));
+        }
+    }
+
+    /// Prefetches up to [`SEARCHES_MAX`] records for a search, and returns the start of those that are in a finished chunk
+    /// in memory. These bytes have not been verified.
+    fn prefetch_together(&self, seqs: impl Iterator<Item = Seq>) -> [Option<(Seq, &[u8])>; SEARCHES_MAX] {
+        let mut slots = [None; SEARCHES_MAX];
+        for (slot, seq) in slots.iter_mut().zip(seqs) {
+            *slot = self.finished.find_by_seq(seq).map(|slot| (slot, seq));
+            if let Some((FinishedChunk { table: Some(table), .. }, _)) = slot {
+                table.prefetch_row(seq);
+            }
+        }
+        slots.map(|slot| {
+            let (slot, seq) = slot?;
+            let bytes = start_of_record(slot, seq)?;
+            // A mapped record is read in full, for its checksum.
+            let len = if slot.bytes.is_some() { bytes.len().min(SEARCHED_BYTES) } else { bytes.len() };
+            pager::prefetch(&bytes[..len]);
+            Some((seq, bytes))
+        })
     }
 }
 

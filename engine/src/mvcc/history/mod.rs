@@ -79,6 +79,7 @@ use record::{Change, CorruptRecord, NewRecord, Record};
 use rewrite::{LoadedChunk, Rewrites};
 use segments::SegmentTable;
 
+pub(crate) use batch::SEARCHES_MAX;
 pub use bookmarks::KnownVersions;
 pub use chunk::{ActiveChunk, ChunkError, RecordRow, RecordTable};
 pub use cold::{LoadRequest, READS_MAX};

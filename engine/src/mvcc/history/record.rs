@@ -179,6 +179,11 @@ pub fn header_fields(header: &[u8; HEADER_LEN]) -> HeaderFields {
     }
 }
 
+/// Returns the key's previous record according to the header at the start of `bytes`, which may be damaged or incomplete.
+pub(super) fn claimed_prev(bytes: &[u8]) -> Option<Seq> {
+    pointer(u64_at(bytes.get(..HEADER_LEN)?, PREV))
+}
+
 /// A borrowed record whose bytes are known to be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
