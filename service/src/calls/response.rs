@@ -28,6 +28,10 @@ use crate::rpc::records::{self, RecordRef, Records};
 /// The bytes of pairs that a large range response takes from the index at a time, which is 512 records.
 const SCAN_BATCH_BYTES: usize = 4 << 10;
 
+/// Replaces [`SCAN_BATCH_BYTES`] for a keys-only range, whose batches contain the keys. Each batch begins with a search of the
+/// index, which would cost more than the rest if only a few long keys fitted.
+const KEYS_BATCH_BYTES: usize = 32 << 10;
+
 /// A response that is encoded and sent incrementally.
 #[derive(Debug)]
 pub(crate) struct StreamedResponse {
@@ -179,7 +183,8 @@ fn fill_message(
             }
             FillStatus::NeedsBatch => {
                 let list = encoder.scan().expect("the encoder requests a batch only for a scanned list");
-                let batch = list.next(&store.view(), SCAN_BATCH_BYTES, &mut out.turn.budget)?;
+                let bytes_max = if list.keys_only { KEYS_BATCH_BYTES } else { SCAN_BATCH_BYTES };
+                let batch = list.next(&store.view(), bytes_max, &mut out.turn.budget)?;
                 if batch.used_bytes() == 0 {
                     return Err(out.pause());
                 }
