@@ -41,6 +41,10 @@ pub const LOCAL_CALL_ID: CallHandle = CallHandle::from_u64(1);
 /// Estimated memory of a queued message in addition to its contents, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
 
+/// A dropped call that cancels nothing and holds at most this many bytes is closed in the next iteration, whenever that is.
+/// Nothing waits for so little memory, and an iteration of its own would add a fifth to the cost of a small HTTP request.
+const DEFERRED_CLOSE_BYTES_MAX: usize = 8 << 10;
+
 /// A response message is assumed to have a key-value pair in this many bytes, unless their number is known.
 const ASSUMED_PAIR_BYTES: u64 = 128;
 
@@ -61,7 +65,8 @@ impl fmt::Debug for ReadyCalls {
 }
 
 impl ReadyCalls {
-    /// Sets the function that is called whenever a call becomes ready. It must not use any local call.
+    /// Sets the function that is called when a call becomes ready, unless that call can wait for the next iteration. It must
+    /// not use any local call.
     ///
     /// # Panics
     ///
@@ -113,6 +118,8 @@ struct Shared {
     ready_calls: Rc<ReadyCalls>,
     /// Whether `key` is in `ready_calls`.
     is_ready: bool,
+    /// Whether the call was made by [`LocalServer::open`], and so does more than carry charges.
+    has_method: bool,
     requests: MessageQueue,
     /// Whether [`LocalCall::start`] has been called and the service layer has not been told yet.
     is_starting: bool,
@@ -148,13 +155,20 @@ struct Shared {
 }
 
 impl Shared {
+    /// Adds the call to [`ReadyCalls`]. Returns `false` if it is already there.
+    fn mark_ready(&mut self) -> bool {
+        let was_ready = std::mem::replace(&mut self.is_ready, true);
+        if !was_ready {
+            self.ready_calls.push(self.key);
+        }
+        !was_ready
+    }
+
     fn wake_server(&mut self) {
-        if !self.is_ready {
-            self.is_ready = true;
-            self.ready_calls.keys.borrow_mut().push_back(self.key);
-            if let Some(wake) = self.ready_calls.wake.get() {
-                wake();
-            }
+        if self.mark_ready()
+            && let Some(wake) = self.ready_calls.wake.get()
+        {
+            wake();
         }
     }
 
@@ -367,7 +381,13 @@ impl Drop for LocalCall {
         let mut shared = self.shared.borrow_mut();
         shared.is_dropped = true;
         shared.reader = None;
-        shared.wake_server();
+        let is_cancelled = shared.has_method && shared.status.is_none();
+        let held_bytes = shared.caller_bytes + shared.input_bytes + shared.responses.bytes;
+        if is_cancelled || shared.is_scrape || held_bytes > DEFERRED_CLOSE_BYTES_MAX {
+            shared.wake_server();
+        } else {
+            shared.mark_ready();
+        }
     }
 }
 
@@ -432,6 +452,7 @@ impl LocalServer {
         key: u64,
     ) -> (LocalServer, LocalCall) {
         let (mut server, caller) = LocalServer::for_charges(stats, ready_calls, key);
+        server.shared.borrow_mut().has_method = true;
         server.message_len_max = message_len_max;
         server.deadline = metadata.timeout.and_then(|timeout| now.checked_add(timeout));
         Rc::make_mut(&mut server.call.origin.client).user_agent = metadata.user_agent();
