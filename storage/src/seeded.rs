@@ -112,6 +112,8 @@ raft::seeded_bugs! {
     FreeTombstoneAtCompaction,
     /// Reclaim frees a version that was only superseded after the compaction revision.
     FreeVisibleVersion,
+    /// The scan for obsolete records passes the watermark, so a version that is visible there is dropped without being read.
+    MarkVisibleVersion,
     /// A live record is lost when reclaim rewrites its chunk.
     LoseRewrittenRecord,
     /// The WAL does not record the truncation of entries that a new leader replaced.

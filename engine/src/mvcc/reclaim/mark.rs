@@ -66,6 +66,12 @@ pub(super) fn is_obsolete_tombstone(main: Revision, watermark: Revision) -> bool
     main < watermark
 }
 
+/// Returns the last record that a scan up to `watermark` examines.
+fn last_scanned(history: &History, watermark: Revision) -> Result<Seq, CacheMiss> {
+    seeded!(MarkVisibleVersion, return history.records().last_seq_at(Revision(watermark.0 + 1)));
+    history.records().last_seq_at(watermark)
+}
+
 /// Works like [`History::scan`] on one row of hash parts. Returns `None` if no part is stored for `next`, or if one of the
 /// tombstones is not in memory. One load of their chunk is then cheaper than one for each of them.
 fn scan_parts<W: WritePages>(
@@ -100,7 +106,7 @@ impl Reclaim {
         let scan = self.scan.as_mut().expect("a scan is in progress");
         let last = match scan.last {
             Some(last) => last,
-            None => *scan.last.insert(history.records().last_seq_at(scan.watermark)?),
+            None => *scan.last.insert(last_scanned(history, scan.watermark)?),
         };
         let count_max = BATCH_RECORDS.min(budget.steps as usize);
         let (summaries, resume_at) = if scan.next > last {
