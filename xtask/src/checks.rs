@@ -380,7 +380,7 @@ fn simulator_checks() -> Vec<Check> {
         ("twins", &["--twins", "0..5000"]),
         ("directed", &["--directed", "0..20"]),
         ("disk-faults", &["--disk-faults", "0..60"]),
-        ("copy-on-write", &["--copy-on-write", "0..1000"]),
+        ("copy-on-write", &["--copy-on-write", "0..1100"]),
         ("recovery", &["--recovery", "0..300"]),
     ];
     let runs = runs.map(|(name, args)| {

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use engine::error::ApiError;
 use engine::replica::message::Message;
 use engine::replica::{self, InstallProgress, Work};
 use engine::types::Revision;
@@ -173,7 +174,10 @@ impl World {
         // The dispatcher would discard the events of the calls that bypass it, so take those out first.
         let mut events = Vec::new();
         while let Some(event) = self.process().replica.poll_event() {
-            self.on_output(format_args!("{event:?}"));
+            // An iteration reports a timeout only to cancel a write whose call has ended, and no client waits for that.
+            if !matches!(event, replica::Event::Applied { result: Err(ApiError::Timeout), .. }) {
+                self.on_output(format_args!("{event:?}"));
+            }
             let is_handled = match &event {
                 replica::Event::Applied { call, result, .. } => {
                     self.on_change_response(*call, result) || self.on_auth_response(*call, result)?
