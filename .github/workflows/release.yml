@@ -1,4 +1,4 @@
-# Builds the packages for a tag such as v0.3.0 and attaches them to a draft release. See CONTRIBUTING.md.
+# Builds the packages for a tag such as v0.4.0 and attaches them to a draft release. See CONTRIBUTING.md.
 name: Release
 
 on:

@@ -112,7 +112,7 @@ impl Versions {
         Ok(Versions { etcd: field("etcd Version")?, kontiki: field("Kontiki Version")? })
     }
 
-    /// Returns the tag of the container image, such as `3.7.5-kontiki.0.3.0`.
+    /// Returns the tag of the container image, such as `3.7.5-kontiki.0.4.0`.
     ///
     /// kubeadm reads the tag as a semantic version, and skips an upgrade to a lower one. Kontiki's version is
     /// in the pre-release part, whose fields are compared as numbers. Build metadata would not be compared.
