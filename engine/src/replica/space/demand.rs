@@ -10,7 +10,7 @@ use super::quota::StorageQuota;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::growth::{Prefix, WriteKind};
 use crate::replica::WritableStore;
-use crate::request::{Op, Txn, Write};
+use crate::request::{AlarmKind, Op, Txn, Write};
 
 /// The room that a write needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,10 +98,14 @@ pub struct Filler<'a> {
 }
 
 /// Returns the fillers, largest first. These are the writers whose largest write so far would not be admitted again.
+///
+/// The NOSPACE alarm stops every writer, so while it is active, only those with a large growth count.
 pub(super) fn fillers<'a>(quota: &StorageQuota, store: &'a WritableStore) -> Vec<Filler<'a>> {
     let room = quota.room_bytes(store.db_size());
+    let has_alarm = store.has_alarm(AlarmKind::NoSpace);
+    let counts = |bytes| if has_alarm { quota.is_large_growth(bytes) } else { bytes > 0 };
     let mut fillers = Vec::new();
-    for (prefix, kind, growth) in store.growth().iter().filter(|(_, _, growth)| growth.bytes() > 0) {
+    for (prefix, kind, growth) in store.growth().iter().filter(|(_, _, growth)| counts(growth.bytes())) {
         let cost_bytes = growth.largest_write_bytes() + crate::apply::quota::PUT_OVERHEAD;
         if quota.needed_room_bytes(cost_bytes, growth.bytes()) > room {
             fillers.push(Filler {

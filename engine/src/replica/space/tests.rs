@@ -429,6 +429,17 @@ fn filler_without_a_prefix_or_with_very_many_raises_the_alarm() {
 }
 
 #[test]
+fn alarm_is_blamed_only_on_a_prefix_with_a_large_growth() {
+    let now = Clock::new().at(0);
+    for (suffix, expected) in [("", vec![(Prefix::Missing, WriteKind::Creation)]), ("/key", vec![])] {
+        let mut member = Member::with_quota(now);
+        member.fill(now, |number| format!("{number}{suffix}"));
+        member.shared.store.set_alarm(MemberId(1), AlarmKind::NoSpace, true).unwrap();
+        assert_eq!(member.fillers(), expected);
+    }
+}
+
+#[test]
 fn filler_through_another_member_raises_the_alarm_only_if_it_has_no_prefix() {
     let now = Clock::new().at(0);
     for (prefix, expected) in [("/a/", vec![]), ("a", vec![alarm(Activate, 1, AlarmKind::NoSpace)])] {
