@@ -15,7 +15,8 @@ use crate::config::flags::IgnoredSetting;
 
 /// The advice for a member that may belong to a cluster. The remedies that keep the data come first.
 const REMEDIES: &str = "If the member's volume is not mounted, or --data-dir is wrong, correct that. To get the data \
-    from its cluster, start the other members, and list all members in --initial-cluster";
+    from its cluster, start the other members, and list all members in --initial-cluster. If no member has the \
+    data, restore a backup as docs/guides/disaster-recovery.md describes";
 
 /// The reason why the member must not found a cluster.
 #[derive(Debug, thiserror::Error)]
