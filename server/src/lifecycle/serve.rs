@@ -276,7 +276,6 @@ impl Ports {
                 FrontendDeps { settings: settings.clone(), listeners, balancer, tls: tls_acceptor.configs() };
             settings.runtime.spawn_local(spawn_frontend_when_ready(Rc::clone(&self.replica), deps));
         }
-        settings.log.info("using frontend threads for client connections", &[("count", &count)]);
         Ok(addresses)
     }
 }
