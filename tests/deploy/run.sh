@@ -54,8 +54,8 @@ check_units() {
   need systemd-analyze
   local unit findings
   for unit in deploy/host/*.service; do
-    # The program must exist, but is not run.
-    sed 's|^ExecStart=/usr/local/bin/kontiki|ExecStart=/bin/true|' "$unit" >"$scratch/${unit##*/}"
+    # The programs must exist, but are not run.
+    sed -E 's#^(ExecStart(Pre)?=[-+]*)/usr/local/[^ ]+#\1/bin/true#' "$unit" >"$scratch/${unit##*/}"
   done
   # An unknown setting is only a warning, so any output counts as a failure.
   findings=$(systemd-analyze verify --man=no "$scratch"/*.service 2>&1) && [ -z "$findings" ] ||
