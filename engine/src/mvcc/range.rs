@@ -28,10 +28,6 @@ use crate::types::{Revision, Seq};
 /// so that they cover both cases.
 pub const LIST_MAX: u64 = if cfg!(test) { 20 } else { 16 * 1024 };
 
-/// Replaces [`LIST_MAX`] for a request that names an old revision. Finding an old version of a key takes about ten times
-/// as long as reading its index entry, so avoiding the second scan is worth more memory.
-const OLD_LIST_MAX: u64 = if cfg!(test) { 30 } else { 16 * LIST_MAX };
-
 /// The bytes that a keys-only range may list for each of the [`LIST_MAX`] records of another range.
 const LISTED_KEY_BYTES: usize = 64;
 
@@ -52,8 +48,6 @@ pub struct RangeTask {
 #[derive(Debug)]
 struct Plan {
     limit: Option<u64>,
-    /// [`LIST_MAX`] or [`OLD_LIST_MAX`].
-    list_max: u64,
     order: SortOrder,
     target: SortTarget,
     keys_only: bool,
@@ -84,7 +78,7 @@ impl Plan {
 /// The versions that the scan has found so far.
 #[derive(Debug, Default)]
 struct Matches {
-    /// The versions to return. Beyond [`Plan::list_max`], those of an unsorted response only add to `size`.
+    /// The versions to return. Beyond [`LIST_MAX`], those of an unsorted response only add to `size`.
     list: KvList,
     /// Collects the versions of a sorted response until they are moved to `list`.
     sorted: Option<Sorter>,
@@ -210,7 +204,6 @@ impl RangeTask {
         let at = view.at(revision)?;
         let plan = Plan {
             limit: u64::try_from(range.limit).ok().filter(|limit| *limit > 0),
-            list_max: if revision < state.revision { OLD_LIST_MAX } else { LIST_MAX },
             order: range.order,
             target: range.target,
             keys_only: range.keys_only,
@@ -232,9 +225,8 @@ impl RangeTask {
 
     /// Returns an estimate of the memory that the task holds, in bytes.
     ///
-    /// An unsorted range lists at most about [`LIST_MAX`] records, or 16 times as many at an old revision. A sorted range
-    /// holds as many as its limit allows, and a copy of their values if it sorts by value. The caller must bound this
-    /// memory.
+    /// An unsorted range lists at most about [`LIST_MAX`] records. A sorted range holds as many as its limit
+    /// allows, and a copy of their values if it sorts by value. The caller must bound this memory.
     pub fn held_bytes(&self) -> usize {
         let Matches { list, sorted, .. } = &self.matches;
         let sorted = sorted.as_ref().map_or(0, Sorter::held_bytes);
@@ -391,7 +383,7 @@ impl Matches {
             sorted.add(sort_key, SortedRecord { key, version: *found }, budget);
         } else if plan.limit.is_some_and(|limit| self.size.kept >= limit) {
             // One key beyond the limit is fetched only to set `more`, so it is not listed.
-        } else if self.list.pairs.used_bytes() < plan.list_max as usize * pair_bytes {
+        } else if self.list.pairs.used_bytes() < LIST_MAX as usize * pair_bytes {
             self.list.push_version(key, found);
         } else {
             self.size.encoded_len += found.listed_len(key.len(), plan.keys_only);
@@ -432,34 +424,10 @@ fn sort_key<R: ReadPages>(
     }))
 }
 
-// The tests in `apply` check range responses against a model. The tests here cover what a response does not show.
+// The tests in `apply` check range responses against a model. The test here covers only revision resolution.
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::tests::world::World;
-    use crate::request::{KeyRange, Put, Write};
-
-    #[test]
-    fn list_at_an_old_revision_may_be_longer_before_it_needs_a_second_scan() {
-        let is_listed = |keys: u64, later_puts: u64| {
-            let mut world = World::in_memory();
-            for n in (0..keys).chain(0..later_puts) {
-                let key = format!("k{n:02}");
-                world.run(&Write::Put(Put { key: key.as_bytes(), ..Put::default() })).unwrap();
-            }
-            let range = Range { revision: keys as i64 + 1, ..Range::of(KeyRange::new(b"k", b"l")) };
-            let view = world.store.view();
-            let mut task = RangeTask::new(&view, &range).unwrap().unwrap();
-            let progress = task.advance(&view, &mut Budget(u32::MAX)).unwrap();
-            let Progress::Done(response) = progress else { panic!("the budget is unlimited") };
-            assert_eq!(response.count, keys as i64);
-            matches!(response.kvs, Kvs::List(_))
-        };
-        assert!(is_listed(LIST_MAX, 0));
-        assert!(!is_listed(LIST_MAX + 1, 0));
-        assert!(is_listed(OLD_LIST_MAX, 5));
-        assert!(!is_listed(OLD_LIST_MAX + 1, 5));
-    }
 
     #[test]
     fn revision_must_be_between_compaction_and_current() {
