@@ -42,7 +42,7 @@ pub const LOCAL_CALL_ID: CallHandle = CallHandle::from_u64(1);
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
 
 /// A dropped call that cancels nothing and holds at most this many bytes is closed in the next iteration, whenever that is.
-/// Nothing waits for so little memory, and an iteration of its own would add a fifth to the cost of a small HTTP request.
+/// Nothing waits for so little memory, and an iteration of its own would add to the cost of every HTTP request.
 const DEFERRED_CLOSE_BYTES_MAX: usize = 8 << 10;
 
 /// A response message is assumed to have a key-value pair in this many bytes, unless their number is known.
