@@ -64,7 +64,7 @@ fn bench_stays_below_the_quota_and_leaves_no_keys(tools: &Tools, binary: &Binary
 fn nospace_alarm_is_reported(tools: &Tools, binary: &Binary) -> Result<()> {
     let full = Server::start(binary, &["--quota-backend-bytes=1"])?;
     let shell = tools.with(format!("--endpoints {}", full.client()));
-    shell.kontiki("put k v")?.fails_with("NOSPACE");
+    shell.kontiki("put k v")?.fails_with("The quota or a disk is full");
     shell
         .kontiki_until("status", |status| status.has_failed_with("Member m0 has raised the NOSPACE alarm"))?;
     shell.kontiki("bench put")?.fails_with("NOSPACE alarm is active");
