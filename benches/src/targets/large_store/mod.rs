@@ -6,13 +6,14 @@
 //! etcd.
 //!
 //! No process may be killed for lack of memory, and the data directory and the [`reads`] must level off. The figures of each step
-//! are only printed. `benches/kube-apiserver.py` times a real API server on many objects.
+//! have no target. `benches/kube-apiserver.py` times a real API server on many objects.
 
 mod members;
 mod mix;
 mod objects;
 mod reads;
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -77,14 +78,11 @@ pub(crate) fn run(common: &Common, options: &Options, report: &mut Report) -> Re
     let scratch = Scratch::new("large-store")?;
     let fitting_bytes = fitting_value_bytes(scratch.path())? / u64::from(options.members);
     let objects = Objects::of_size((store_mb * 1_000_000).min(fitting_bytes));
-    println!(
-        "  {}: {} objects with {:.1} GB of values, on {} member(s) with {} MiB of memory each",
-        binary.path.display(),
-        objects.count(),
-        objects.bytes() as f64 / 1e9,
-        options.members,
-        options.memory_mib,
-    );
+    let (count, gigabytes) = (objects.count(), objects.bytes() as f64 / 1e9);
+    report.describe("Store", format!("{count} objects with {gigabytes:.1} GB of values"));
+    report
+        .describe("Members", format!("{}, with {} MiB of memory each", options.members, options.memory_mib));
+    report.append("\n## A store that is larger than memory\n\n| Step | Result |\n|---|---|\n");
     let binary = binary.with_flags(&[
         &format!("--quota-backend-bytes={}", 2 * objects.bytes() + (256 << 20)),
         "--snapshot-count=10000",
@@ -94,7 +92,7 @@ pub(crate) fn run(common: &Common, options: &Options, report: &mut Report) -> Re
         Members::start(&binary, scratch.path(), options.members.into(), options.memory_mib << 20)?;
     let mut outcome = measure_serving(&mut members, &objects, load, report);
     if outcome.is_ok() && !options.skip_copies {
-        outcome = measure_copies(&mut members, &objects, scratch.path());
+        outcome = measure_copies(&mut members, &objects, scratch.path(), report);
     }
     if outcome.is_err() {
         members.print_last_log_lines();
@@ -111,34 +109,55 @@ fn fitting_value_bytes(dir: &Path) -> Result<u64> {
 
 /// Fills the store, runs the mix, and restarts a member.
 fn measure_serving(members: &mut Members, objects: &Objects, load: Load, report: &mut Report) -> Result<()> {
-    timed("fill", members, |members| objects.fill(&members.leader()?))?;
-    timed("aging", members, |members| objects.age(&members.leader()?))?;
+    timed("fill", members, report, |members| objects.fill(&members.leader()?))?;
+    timed("aging", members, report, |members| objects.age(&members.leader()?))?;
     run_mix(members, objects, load, report)?;
-    timed("restart after kill -9, until a linearizable read succeeds", members, Members::kill_and_restart)
+    timed(
+        "restart after kill -9, until a linearizable read succeeds",
+        members,
+        report,
+        Members::kill_and_restart,
+    )
 }
 
 /// Saves a snapshot in `dir`, replaces a follower, and restores the snapshot.
-fn measure_copies(members: &mut Members, objects: &Objects, dir: &Path) -> Result<()> {
+fn measure_copies(members: &mut Members, objects: &Objects, dir: &Path, report: &mut Report) -> Result<()> {
     ensure!(
         fitting_value_bytes(dir)? >= objects.bytes(),
         "the snapshot and the steps after it were not measured, because the disk has no room for another copy of \
          the store. Free some space, or lower --store-mb."
     );
     let snapshot = dir.join("snapshot.db");
-    timed("snapshot", members, |members| save_snapshot(&members.leader()?, &snapshot))?;
+    timed("snapshot", members, report, |members| save_snapshot(&members.leader()?, &snapshot))?;
     if members.count() > 1 {
-        timed("replacement of a member, until it serves a linearizable read", members, Members::replace)?;
+        timed(
+            "replacement of a member, until it serves a linearizable read",
+            members,
+            report,
+            Members::replace,
+        )?;
     }
     members.destroy()?;
-    timed("restore", members, |members| members.restore(&snapshot))
+    timed("restore", members, report, |members| members.restore(&snapshot))
 }
 
-/// Runs `step`, and prints its duration and what it cost the members.
-fn timed(name: &str, members: &mut Members, step: impl FnOnce(&mut Members) -> Result<()>) -> Result<()> {
+/// Runs `step`, and reports its duration and what it cost the members.
+fn timed(
+    name: &str,
+    members: &mut Members,
+    report: &mut Report,
+    step: impl FnOnce(&mut Members) -> Result<()>,
+) -> Result<()> {
     let (started, before) = (Instant::now(), members.usage());
     step(members).with_context(|| format!("{name} failed after {:.1?}", started.elapsed()))?;
-    println!("    {name}: {:.1?}; {}", started.elapsed(), members.usage().since(&before));
+    add_row(report, name, format!("{:.1?}; {}", started.elapsed(), members.usage().since(&before)));
     Ok(())
+}
+
+/// Adds a row to the report's table. It is also printed at once, because the steps take many minutes.
+fn add_row(report: &mut Report, step: &str, result: impl Display) {
+    println!("    {step}: {result}");
+    report.append(&format!("| {step} | {result} |\n"));
 }
 
 /// Runs the mix, and prints the members' usage once a minute.
@@ -161,10 +180,11 @@ fn run_mix(members: &mut Members, objects: &Objects, load: Load, report: &mut Re
         }
         Ok(())
     })?;
-    println!("    all {} minutes: {}", load.minutes, samples[samples.len() - 1].since(&samples[0]));
+    let step = format!("{} minutes at {} requests per second", load.minutes, load.rate);
+    add_row(report, &step, samples[samples.len() - 1].since(&samples[0]));
     reads::check(&reads_by_minute, 60 * mix::listed_bytes_per_second(load.rate), report);
     for (kind, summary) in latencies {
-        println!("    {kind:?}: {summary}");
+        add_row(report, &format!("latency of {kind:?}"), &summary);
         if kind == mix::Kind::ListPage {
             // A page's latency begins when it is due, so this is also missed if pages are left unserved.
             report.at_most("p99 of list pages", summary.p99, Duration::from_secs(1));
