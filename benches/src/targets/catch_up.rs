@@ -64,7 +64,7 @@ fn under_writes(common: &Common, report: &mut Report) -> Result<()> {
     let [keys, link_rate, puts_per_second] =
         [50_000, 60_000_000, 1_200].map(|full| full * common.size_percent() / 100);
     let flags = ["--election-timeout=5000", "--quota-backend-bytes=8589934592"];
-    let figures = measure_both(common, &flags, report, |binary| {
+    let (figures, _) = measure_both(common, &flags, report, |binary| {
         return_member(binary, keys, link_rate, puts_per_second)
     })?;
     report.at_most("snapshots", figures.snapshots, 1);
@@ -77,7 +77,8 @@ fn slow_link(common: &Common, report: &mut Report) -> Result<()> {
     let [keys, link_rate] =
         [(24 << 20) / VALUE_BYTES, 2_000_000].map(|full| full * common.size_percent() / 100);
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=5"];
-    let figures = measure_both(common, &flags, report, |binary| return_member(binary, keys, link_rate, 0))?;
+    let (figures, _) =
+        measure_both(common, &flags, report, |binary| return_member(binary, keys, link_rate, 0))?;
     report.at_most("bytes sent, against the size of the values", figures.bytes_ratio, 1.1);
     Ok(())
 }
@@ -95,7 +96,7 @@ fn log_memory(common: &Common, report: &mut Report) -> Result<()> {
             (0..members).map(|index| memory_bytes(&mut cluster, index)).collect::<Result<Vec<_>>>()?;
         Ok(sizes.into_iter().max().unwrap_or(0) as f64 / 1e6)
     };
-    let ratio = measure_both(common, &["--election-timeout=5000"], report, |binary| {
+    let (ratio, _) = measure_both(common, &["--election-timeout=5000"], report, |binary| {
         let (single, member) = (largest_member(binary, 1)?, largest_member(binary, 3)?);
         println!(
             "    single member: {single:.0} MB; largest of three: {member:.0} MB ({:.2} times)",

@@ -53,9 +53,16 @@ const ROWS: [Row; 5] = [
 /// Takes the measurements.
 pub(crate) fn run(common: &Common, report: &mut Report) -> Result<()> {
     let duration = ROW_TIME.mul_f64(common.size_percent() as f64 / 100.0);
-    let figures =
+    let (figures, of_etcd) =
         measure_both(common, &["--election-timeout=3000"], report, |binary| measure(binary, duration))?;
-    for ((name, target), round_trips) in rows().map(|(name, _, (.., target))| (name, target)).zip(figures) {
+    report.append(&format!(
+        "\n## Round trips between distant members\n\nThe table gives the median latency in round trips of {ROUND_TRIP:?}.\n\n\
+         | Request | Kontiki | etcd |\n|---|---:|---:|\n"
+    ));
+    for (at, ((name, _, (.., target)), round_trips)) in rows().zip(figures).enumerate() {
+        let etcd =
+            of_etcd.as_ref().map_or_else(|| "failed".to_owned(), |figures| format!("{:.2}", figures[at]));
+        report.append(&format!("| {name} | {round_trips:.2} | {etcd} |\n"));
         report.at_most(&name, round_trips, target);
     }
     Ok(())

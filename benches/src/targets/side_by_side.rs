@@ -10,21 +10,20 @@ use crate::options::Common;
 use crate::report::Report;
 
 /// Calls `measure` for etcd and then for the subject, each with `flags` added. Returns the subject's figures,
-/// to which the targets apply. A failure of etcd is printed, and does not end the measurement.
+/// to which the targets apply, and then etcd's. A failure of etcd is printed, and does not end the measurement.
 pub(crate) fn measure_both<T>(
     common: &Common,
     flags: &[&str],
     report: &mut Report,
     measure: impl Fn(&Binary) -> Result<T>,
-) -> Result<T> {
+) -> Result<(T, Option<T>)> {
     let (subject, etcd) = (common.subject()?, common.etcd()?);
     report.describe_servers([&subject, &etcd]);
     println!("  {}", etcd.path.display());
-    if let Err(error) = measure(&etcd.with_flags(flags)) {
-        println!("    failed: {error:#}");
-    }
+    let of_etcd =
+        measure(&etcd.with_flags(flags)).inspect_err(|error| println!("    failed: {error:#}")).ok();
     println!("  {}", subject.path.display());
-    measure(&subject.with_flags(flags))
+    Ok((measure(&subject.with_flags(flags))?, of_etcd))
 }
 
 /// Returns a plan for one connection that runs for `duration`.
