@@ -184,7 +184,7 @@ fn run_mix(members: &mut Members, objects: &Objects, load: Load, report: &mut Re
     add_row(report, &step, samples[samples.len() - 1].since(&samples[0]));
     reads::check(&reads_by_minute, 60 * mix::listed_bytes_per_second(load.rate), report);
     for (kind, summary) in latencies {
-        add_row(report, &format!("latency of {kind:?}"), &summary);
+        add_row(report, &format!("latency of {kind:?}"), summary);
         if kind == mix::Kind::ListPage {
             // A page's latency begins when it is due, so this is also missed if pages are left unserved.
             report.at_most("p99 of list pages", summary.p99, Duration::from_secs(1));
