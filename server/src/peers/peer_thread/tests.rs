@@ -78,9 +78,11 @@ fn output_is_sent_and_counted_while_nobody_takes_the_input() {
     theirs.read_exact(&mut sent).unwrap();
     assert!(sent == expected);
 
-    let (counts, mut received) = (Arc::clone(&lender.counts), Vec::new());
-    take_back(lender, &mut received).unwrap();
-    assert!(received.len() <= INCOMING_MESSAGES_MAX + 1, "{} messages were held", received.len());
+    // The input stays untouched until the loan has ended, because each message taken makes room for another.
+    let Lender { outgoing, incoming, counts, outcome } = lender;
+    drop(outgoing);
+    block_on(outcome).unwrap().unwrap();
+    assert!(incoming.len() <= INCOMING_MESSAGES_MAX, "{} messages were held", incoming.len());
     assert_eq!((counts.sent_bytes.load(Relaxed), counts.queued_bytes.load(Relaxed)), (expected.len(), 0));
 }
 
