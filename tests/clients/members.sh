@@ -47,9 +47,16 @@ launch() { # SIDE MEMBER STATE INITIAL
   pid["$1 $2"]=$!
 }
 
+# etcd serves requests before it has raised its storage version to its own, and `endpoint status` prints both.
+has_own_storage_version() { # SIDE MEMBER
+  local version storage_version
+  IFS=', ' read -r _ _ version storage_version _ < <("$etcdctl" --endpoints="${client["$1 $2"]}" endpoint status) &&
+    [ "$storage_version" = "${version%.*}.0" ]
+}
+
 wait_ready() { # SIDE MEMBER
   for _ in $(seq $((ready_timeout_s * 10))); do
-    grep -qs 'ready to serve client requests' "$scratch/$1-$2.log" && return
+    grep -qs 'ready to serve client requests' "$scratch/$1-$2.log" && has_own_storage_version "$1" "$2" && return
     kill -0 "${pid["$1 $2"]}" 2>/dev/null || break
     sleep 0.1
   done
