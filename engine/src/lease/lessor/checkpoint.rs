@@ -34,9 +34,9 @@ pub(super) struct LeaseCheckpoints {
     to_clear: VecDeque<LeaseId>,
     /// The batch that has been proposed but has not completed.
     in_flight: Vec<LeaseCheckpoint>,
-    /// Whether the last batch failed. If so, the retry waits for the next regular event-loop iteration, so
-    /// that the loop does not spin.
-    last_batch_failed: bool,
+    /// Whether the last batch failed and no renewal has asked for a clear since. If so, the retry waits for the
+    /// next regular event-loop iteration, so that the loop does not spin.
+    is_retry_delayed: bool,
 }
 
 impl LeaseCheckpoints {
@@ -60,6 +60,7 @@ impl Lessor {
     /// Queues the clearing of a lease's checkpoint.
     pub(super) fn queue_checkpoint_clear(&mut self, id: LeaseId) {
         self.checkpoints.to_clear.push_back(id);
+        self.checkpoints.is_retry_delayed = false;
     }
 
     /// Discards all scheduled work when the lessor stops being primary.
@@ -110,7 +111,7 @@ impl Lessor {
     pub fn has_pending_clears(&self) -> bool {
         self.checkpoints.in_flight.is_empty()
             && !self.checkpoints.to_clear.is_empty()
-            && !self.checkpoints.last_batch_failed
+            && !self.checkpoints.is_retry_delayed
     }
 
     /// Reports that the batch from [`Lessor::poll_checkpoints`] has completed.
@@ -118,7 +119,7 @@ impl Lessor {
     /// `applied` is false if it failed or was withdrawn. Clears that renewals still wait for are then queued
     /// again.
     pub fn on_checkpoints_completed(&mut self, applied: bool) {
-        self.checkpoints.last_batch_failed = !applied;
+        self.checkpoints.is_retry_delayed = !applied;
         for LeaseCheckpoint { id, remaining } in std::mem::take(&mut self.checkpoints.in_flight) {
             if !applied && remaining == 0 && self.is_primary() && self.waiting.contains_key(&id) {
                 self.checkpoints.to_clear.push_back(id);

@@ -298,6 +298,23 @@ fn renewal_waits_for_an_in_flight_checkpoint() {
 }
 
 #[test]
+fn earlier_failed_checkpoint_does_not_delay_a_renewal() {
+    let mut fixture = Fixture::primary();
+    fixture.grant(0, 1, 600);
+    assert_eq!(fixture.lessor.poll_checkpoints(fixture.at(100_000)).len(), 1);
+    fixture.lessor.on_checkpoints_completed(false);
+
+    assert_eq!(fixture.renew(110_000, 1), Renewal::Blocked(RenewalBlocker::CheckpointClear));
+    fixture.lessor.wait_for_checkpoint_clear(LeaseId(1), Caller::Client(CallId(5)));
+    assert!(fixture.lessor.has_pending_clears());
+
+    let clears = fixture.lessor.poll_checkpoints(fixture.at(110_000));
+    assert_eq!(clears, [LeaseCheckpoint { id: LeaseId(1), remaining: 0 }]);
+    fixture.lessor.on_checkpoints_completed(false);
+    assert!(!fixture.lessor.has_pending_clears(), "a failed clear must not trigger an immediate retry");
+}
+
+#[test]
 fn demotion_releases_waiting_renewals() {
     let mut fixture = Fixture::with_leases(&[(1, lease(600, 4))]);
     let start = fixture.start;
