@@ -3,6 +3,7 @@
 //! A revision alone proves nothing. A member that is cut off keeps logging writes, which raise its revision, while the
 //! majority commits other writes at the same revisions. Only a last entry or a commit index tells the two apart.
 
+use engine::membership::FoundingId;
 use engine::types::Revision;
 
 use crate::source::{LastEntry, Member, Source, SourceKind};
@@ -10,6 +11,19 @@ use crate::source::{LastEntry, Member, Source, SourceKind};
 /// Returns the last entry of `source`, if it is known in which founding's log that entry is.
 pub(super) fn last_entry(source: &Source) -> Option<LastEntry> {
     source.contents.last_entry.filter(|_| source.contents.founding_id.is_some())
+}
+
+/// Returns whether `source` may have begun a second history from the data with which that of `settled` began.
+///
+/// A provisional founding counts as the same as those that were settled from it. If its log is the later one, either the
+/// entry that settled the other was never committed, or its member has been restored or imported again and has held an
+/// election since. In the second case, neither source has the writes of the other.
+pub(super) fn may_have_begun_again(source: &Source, settled: &Source) -> bool {
+    let is_provisional =
+        |source: &Source| source.contents.cluster()?.founding.map(FoundingId::is_provisional);
+    is_provisional(source) == Some(true)
+        && is_provisional(settled) == Some(false)
+        && last_entry(source).zip(last_entry(settled)).is_some_and(|(theirs, ours)| theirs > ours)
 }
 
 /// Returns the revision up to which `source` is taken to have every committed write, given `all` sources.

@@ -6,7 +6,7 @@ use storage::shell;
 
 use super::findings::{EarlierData, Findings, Unreadable};
 use super::founding::{Founding, founding_name};
-use super::history::{majority_behind, may_differ};
+use super::history::{majority_behind, may_differ, may_have_begun_again};
 use super::members::Membership;
 use super::rank::{self, Choice, Rule};
 use crate::source::Source;
@@ -44,7 +44,7 @@ pub enum Loss<'a> {
     Unreadable(&'a Unreadable),
     /// This member belongs to another founding now, and has not kept its data of the chosen one.
     Refounded(&'a Source),
-    /// The log of this source is incomplete or has diverged.
+    /// The log of this source is incomplete, or may have diverged from that of the chosen one.
     OtherWrites(&'a Source),
     /// The chosen source may have writes that were never committed, in place of those of another source.
     MayDiffer {
@@ -166,7 +166,10 @@ pub(super) fn list<'a>(
             if other.is_member() && !has_set_it_aside {
                 losses.push(Loss::Refounded(other));
             }
-        } else if other.contents.may_have_other_writes {
+        } else if other.contents.may_have_other_writes
+            || may_have_begun_again(other, choice.source)
+            || may_have_begun_again(choice.source, other)
+        {
             losses.push(Loss::OtherWrites(other));
         } else if may_differ(other, choice.source, &choice.founding.sources) {
             losses.push(Loss::MayDiffer { other, chosen: choice.source });

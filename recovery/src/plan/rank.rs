@@ -7,7 +7,7 @@ use storage::seeded;
 use storage::shell;
 
 use super::founding::Founding;
-use super::history::{complete_revision, last_entry};
+use super::history::{complete_revision, last_entry, may_have_begun_again};
 use crate::source::{Source, SourceKind};
 
 /// The limits that the operator has set on the choice.
@@ -179,7 +179,8 @@ pub enum Rule {
     LostKeys,
     /// Of two sources, the one with the later last entry has every committed entry of the other, as in an election
     /// (Raft thesis, section 3.6.1). Their revisions say nothing, because uncommitted entries raise them too. That is
-    /// also true of a snapshot file, which may be the export of a member that was cut off.
+    /// also true of a snapshot file, which may be the export of a member that was cut off. The exception is
+    /// a later log that may be from a second restore or import, which does not win against a member's higher revision.
     OlderLog,
     /// Two sources with the same last entry have received the same writes, so the intact one is better.
     DamagedCopy,
@@ -230,7 +231,11 @@ impl Rule {
             Rule::OlderLog => {
                 // A damaged store that ends before a committed revision has lost what its log promises.
                 let has_committed_writes = theirs.is_intact() || theirs.revision >= ours.confirmed_revision;
-                has_later_entry && has_committed_writes
+                // Against a file or a backup, the later log still wins, so that `choose` asks the operator.
+                let may_lack_writes = source.is_member()
+                    && may_have_begun_again(rival, source)
+                    && theirs.revision < ours.revision;
+                has_later_entry && has_committed_writes && !may_lack_writes
             }
             Rule::DamagedCopy => has_same_entry && is_more_intact,
             Rule::Unconfirmed => {

@@ -156,6 +156,21 @@ fn ranking_cases() -> Vec<(&'static str, Vec<Source>, &'static [Rule])> {
             &[OlderLog],
         ),
         (
+            "restored again: an election does not outweigh the writes since the first restore",
+            vec![member("m1", 2, 25, 19).confirmed(18), member("m2", 3, 4, 4).founded(PROVISIONAL)],
+            &[LowerRevision],
+        ),
+        (
+            "restored again: a write counts although its commit was not recorded",
+            vec![member("m1", 2, 9, 5).confirmed(4), member("m2", 3, 4, 4).founded(PROVISIONAL)],
+            &[LowerRevision],
+        ),
+        (
+            "cut off before the founding was settled: the next leader has taken writes",
+            vec![member("m2", 3, 7, 6).founded(PROVISIONAL), member("m1", 2, 25, 19).confirmed(4)],
+            &[Unconfirmed],
+        ),
+        (
             "a log of an unknown founding is compared by revision",
             vec![member("m1", 2, 9, 25), member("m2", 7, 90, 20).of(Some(1), None)],
             &[LowerRevision],
@@ -441,6 +456,24 @@ fn every_loss_is_named() {
             vec![member("m1", 2, 9, 5), member("m2", 3, 10, 5).damaged(1), member("m3", 2, 9, 5).damaged(1)],
             "",
             &["Any changes of leases or users that only m2 has logged."],
+        ),
+        // In the next two cases, m3 has been restored again and has taken writes.
+        (
+            vec![
+                member("m1", 2, 25, 19),
+                member("m2", 2, 25, 19),
+                member("m3", 3, 8, 6).founded(PROVISIONAL),
+            ],
+            "",
+            &["Unknown: m3 may have had other writes, because its log is incomplete or has diverged."],
+        ),
+        (
+            vec![member("m1", 2, 9, 5), member("m3", 3, 8, 6).founded(PROVISIONAL).confirmed(4)],
+            "",
+            &[
+                "Unknown: m2 has no summary, and may have later writes.",
+                "Unknown: m1 may have had other writes, because its log is incomplete or has diverged.",
+            ],
         ),
         (
             vec![member("m1", 2, 9, 5), member("m2", 2, 9, 5), member("m3", 2, 9, 3).founded(OTHER)],

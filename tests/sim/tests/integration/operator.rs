@@ -112,6 +112,11 @@ fn plan_may_doubt_a_member_that_was_cut_off_if_the_operator_prefers_it_to_a_dama
 }
 
 #[test]
+fn member_that_kept_its_writes_wins_against_a_majority_that_was_restored_again() {
+    operator::run_in(&mut Site::new(30_062_000_953)).unwrap();
+}
+
+#[test]
 fn late_members_catch_up_or_stop_when_a_majority_is_put_back_to_old_copies() {
     let fates: Vec<Fate> =
         (0..20).flat_map(|seed| old_copies::run(seed, &mut Trace::default()).unwrap()).collect();
