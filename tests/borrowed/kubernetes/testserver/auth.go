@@ -46,7 +46,12 @@ func connectWithAuth(t testing.TB, config clientv3.Config) *kubernetes.Client {
 	config.Username, config.Password = "root", password
 	root := connect(t, config)
 	t.Cleanup(func() { root.Close() })
-	config.Username = user
+
+	// A client with a password logs in before each stream. On a busy host, that takes longer than the 100 ms that
+	// TestWatch/WatchResync allows for its initial lists, with etcd too.
+	login, err := root.Authenticate(ctx, user, password)
+	check(login, err)
+	config.Username, config.Password, config.Token = "", "", login.Token
 	client := connect(t, config)
 	client.KV = compactAsRoot{KV: client.KV, root: root.KV}
 	return client
