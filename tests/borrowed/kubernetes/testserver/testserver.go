@@ -37,7 +37,7 @@ type T = testing.TB
 // Tests may change its fields, but only those that the function arguments reads are passed to the server.
 func newConfig(t testing.TB) *embed.Config {
 	t.Helper()
-	client, peer := freeURL(t), freeURL(t)
+	client, peer := freeURLs(t)
 	config := embed.NewConfig()
 	// The original disables fsync too, because some tests allow only 100 ms for a compaction.
 	config.UnsafeNoFsync = true
@@ -182,16 +182,20 @@ func start(t testing.TB, arguments []string) {
 	}
 }
 
-// freeURL returns a URL with a port that is currently free. Another process could take the port before the
-// server binds it, but that is rare, because the kernel cycles through its ephemeral ports.
-func freeURL(t testing.TB) url.URL {
+// freeURLs returns two URLs with different ports that are currently free. Another process could take a port
+// before the server binds it, but that is rare, because there are thousands of ephemeral ports.
+func freeURLs(t testing.TB) (client, peer url.URL) {
 	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
+	for _, address := range []*url.URL{&client, &peer} {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		// The first listener stays open, so that the kernel cannot choose its port again.
+		defer listener.Close()
+		*address = url.URL{Scheme: "http", Host: listener.Addr().String()}
 	}
-	defer listener.Close()
-	return url.URL{Scheme: "http", Host: listener.Addr().String()}
+	return client, peer
 }
 
 func join(urls []url.URL) string {
