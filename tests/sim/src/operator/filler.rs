@@ -297,11 +297,18 @@ impl<'a> Run<'a> {
     /// Ends the call `id`, unless its client has given up.
     fn finish(&mut self, id: u64, result: Result<(), ApiError>) -> Result<(), String> {
         let Some(Call { request, host, .. }) = self.calls.remove(&id) else { return Ok(()) };
-        let size = self.site.hosts[host].replica().map(|replica| replica.store().db_size());
+        let replica = self.site.hosts[host].replica();
+        let size = replica.map(|replica| replica.store().db_size());
+        let is_fully_compacted =
+            replica.map(Replica::view).is_some_and(|view| view.compacted == view.revision);
         self.site.log(host, format_args!("answers {request:?} with {result:?} at {size:?} bytes"));
         let is_full = size.is_none_or(|size| size + IN_FLIGHT_BYTES >= QUOTA_BYTES);
         match result {
             Ok(()) => *self.successes.entry(request).or_default() += 1,
+            // An earlier call has taken effect, but a fault has lost its response.
+            Err(ApiError::Compacted) if is_fully_compacted => {
+                *self.successes.entry(request).or_default() += 1
+            }
             Err(ApiError::NoSpace) if request == Request::Filler && is_full => self.refusals += 1,
             Err(ApiError::NoSpace) => {
                 return Err(format!("host {host} refuses {request:?} at {size:?} bytes"));

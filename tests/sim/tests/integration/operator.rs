@@ -168,3 +168,9 @@ fn filler_stops_no_other_writer_through_restarts_elections_and_snapshots() {
         assert!(report.refusals >= 30 && report.snapshots > 0 && report.terms > 2, "seed {seed}: {report:?}");
     }
 }
+
+/// The leader loses power after it has written a compaction, which the next leader commits.
+#[test]
+fn filler_run_continues_after_a_compaction_whose_response_is_lost() {
+    assert_eq!(filler::run(20_828_000_006, &mut Trace::default()).err(), None);
+}
