@@ -26,9 +26,10 @@ METADATA = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 WAIT_SECONDS = 600
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+def free_ports(count: int) -> list[int]:
+    """Returns ports that are free. They differ, because all are held until the last has been chosen."""
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
 def object_name(number):
@@ -128,10 +129,10 @@ def list_all(port, expected):
 
 def measure(args):
     make_credentials()
-    port, api_port = free_port(), free_port()
+    port, peer_port, api_port = free_ports(3)
     url = f"https://127.0.0.1:{port}"
     server_command = f"""--data-dir=data --listen-client-urls={url} --advertise-client-urls={url}
-        --listen-peer-urls=http://127.0.0.1:{free_port()} --quota-backend-bytes={8 << 30} --snapshot-count=10000
+        --listen-peer-urls=http://127.0.0.1:{peer_port} --quota-backend-bytes={8 << 30} --snapshot-count=10000
         --cert-file=cert.pem --key-file=key.pem --trusted-ca-file=ca.pem --client-cert-auth""".split()
     api_command = [args.kube_apiserver] + f"""--etcd-servers={url} --etcd-cafile=ca.pem --etcd-certfile=cert.pem
         --etcd-keyfile=key.pem --bind-address=127.0.0.1 --secure-port={api_port} --tls-cert-file=cert.pem

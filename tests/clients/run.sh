@@ -51,15 +51,17 @@ kill_and_wait() { # PID
   wait "$1" 2>/dev/null || true
 }
 
-free_port() {
+free_port() { # [TAKEN]: prints a port on which nothing listens, other than TAKEN
   local port
   while port=$((20000 + RANDOM % 12000)); do
+    [[ $port != "${1-}" ]] || continue
     (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null || { echo "$port"; return; }
   done
 }
 
 start() { # PROGRAM NAME: starts a server on new ports; sets `endpoint` and `peer`
-  endpoint=127.0.0.1:$(free_port) peer=$SCHEME://127.0.0.1:$(free_port)
+  endpoint=127.0.0.1:$(free_port)
+  peer=$SCHEME://127.0.0.1:$(free_port "${endpoint##*:}")
   serve "$1" "$2"
 }
 

@@ -14,6 +14,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -139,12 +140,21 @@ func writeCertificates(t *testing.T) (authority, certificate, key string) {
 	return authority, certificate, write("key.pem", "PRIVATE KEY", der, err)
 }
 
-// freeURL returns a loopback URL with a port that is currently free.
+// takenAddresses is the set of addresses that freeURL has returned.
+var takenAddresses sync.Map
+
+// freeURL returns a loopback URL with a port that is currently free. It never returns a port twice, because the
+// server that is to use the port may not have bound it yet.
 func freeURL(t *testing.T, scheme string) *url.URL {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
+	for {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		address := listener.Addr().String()
+		listener.Close()
+		if _, isTaken := takenAddresses.LoadOrStore(address, true); !isTaken {
+			return &url.URL{Scheme: scheme, Host: address}
+		}
 	}
-	defer listener.Close()
-	return &url.URL{Scheme: scheme, Host: listener.Addr().String()}
 }
