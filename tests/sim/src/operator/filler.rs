@@ -56,6 +56,8 @@ pub struct Report {
     pub refusals: u64,
     /// The number of Raft snapshots that were installed.
     pub snapshots: u64,
+    /// The number of compactions that were refused because an earlier call had already taken effect.
+    pub repeated_compactions: u64,
     /// The last Raft term.
     pub terms: u64,
 }
@@ -91,6 +93,7 @@ struct Run<'a> {
     /// The number of calls that have succeeded, for each request.
     successes: BTreeMap<Request, u64>,
     refusals: u64,
+    repeated_compactions: u64,
 }
 
 /// Runs the scenario for `seed`, and records it in `trace`.
@@ -118,8 +121,16 @@ pub fn run(seed: u64, trace: &mut Trace) -> Result<Report, String> {
 
 impl<'a> Run<'a> {
     fn new(site: &'a mut Site, is_rewriting: bool) -> Run<'a> {
-        let (calls, successes) = (BTreeMap::new(), BTreeMap::new());
-        Run { site, is_rewriting, isolated: None, calls, call_count: 0, successes, refusals: 0 }
+        Run {
+            site,
+            is_rewriting,
+            isolated: None,
+            calls: BTreeMap::new(),
+            call_count: 0,
+            successes: BTreeMap::new(),
+            refusals: 0,
+            repeated_compactions: 0,
+        }
     }
 
     fn run(&mut self) -> Result<Report, String> {
@@ -154,7 +165,8 @@ impl<'a> Run<'a> {
             return Err("the filler is refused after its keys have been deleted and compacted".to_owned());
         }
         let terms = self.replicas().map(|replica| replica.raft().term().0).max().unwrap_or(0);
-        Ok(Report { refusals, snapshots: self.site.snapshot_count, terms })
+        let (snapshots, repeated_compactions) = (self.site.snapshot_count, self.repeated_compactions);
+        Ok(Report { refusals, snapshots, repeated_compactions, terms })
     }
 
     fn replicas(&self) -> impl Iterator<Item = &Replica> {
@@ -307,7 +319,8 @@ impl<'a> Run<'a> {
             Ok(()) => *self.successes.entry(request).or_default() += 1,
             // An earlier call has taken effect, but a fault has lost its response.
             Err(ApiError::Compacted) if is_fully_compacted => {
-                *self.successes.entry(request).or_default() += 1
+                self.repeated_compactions += 1;
+                *self.successes.entry(request).or_default() += 1;
             }
             Err(ApiError::NoSpace) if request == Request::Filler && is_full => self.refusals += 1,
             Err(ApiError::NoSpace) => {

@@ -172,5 +172,6 @@ fn filler_stops_no_other_writer_through_restarts_elections_and_snapshots() {
 /// The leader loses power after it has written a compaction, which the next leader commits.
 #[test]
 fn filler_run_continues_after_a_compaction_whose_response_is_lost() {
-    assert_eq!(filler::run(20_828_000_006, &mut Trace::default()).err(), None);
+    let report = filler::run(20_828_000_006, &mut Trace::default()).unwrap();
+    assert!(report.repeated_compactions > 0, "the seed no longer loses a response: {report:?}");
 }
