@@ -51,17 +51,18 @@ kill_and_wait() { # PID
   wait "$1" 2>/dev/null || true
 }
 
-free_port() { # [TAKEN]: prints a port on which nothing listens, other than TAKEN
-  local port
-  while port=$((20000 + RANDOM % 12000)); do
-    [[ $port != "${1-}" ]] || continue
-    (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null || { echo "$port"; return; }
+port=$((20000 + RANDOM % 12000))
+next_port() { # advances `port` to a free one, so that no two listeners get the same
+  while port=$((port + 1)); do
+    (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null || return 0
   done
 }
 
 start() { # PROGRAM NAME: starts a server on new ports; sets `endpoint` and `peer`
-  endpoint=127.0.0.1:$(free_port)
-  peer=$SCHEME://127.0.0.1:$(free_port "${endpoint##*:}")
+  next_port
+  endpoint=127.0.0.1:$port
+  next_port
+  peer=$SCHEME://127.0.0.1:$port
   serve "$1" "$2"
 }
 
@@ -208,7 +209,8 @@ run_rust() {
 
 check_proxy() { # PROXY
   (cd "$here/go" && go build -o "$built/uploads" ./uploads)
-  check "$1" bash "$here/proxy.sh" "$1" "$scratch" "$(free_port)" "$built/uploads"
+  next_port
+  check "$1" bash "$here/proxy.sh" "$1" "$scratch" "$port" "$built/uploads"
 }
 
 haproxy_tools="Go and HAProxy (apt-get install haproxy), and a run without --secure"
