@@ -318,7 +318,7 @@ impl<'a> Run<'a> {
         match result {
             Ok(()) => *self.successes.entry(request).or_default() += 1,
             // An earlier call has taken effect, but a fault has lost its response.
-            Err(ApiError::Compacted) if is_fully_compacted => {
+            Err(ApiError::Compacted) if request == Request::Compaction && is_fully_compacted => {
                 self.repeated_compactions += 1;
                 *self.successes.entry(request).or_default() += 1;
             }
