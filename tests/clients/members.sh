@@ -22,11 +22,8 @@ finish() {
 }
 trap finish EXIT
 
-# Ports are handed out in order, because one that has been assigned still looks free until its server has started.
-port=$((20000 + RANDOM % 12000))
-advance_port() {
-  while port=$((port + 1)) && (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do :; done
-}
+# shellcheck source=tests/clients/ports.sh
+source "$root/tests/clients/ports.sh"
 
 assign_ports() { # SIDE MEMBER
   advance_port && client["$1 $2"]=127.0.0.1:$port

@@ -51,17 +51,13 @@ kill_and_wait() { # PID
   wait "$1" 2>/dev/null || true
 }
 
-port=$((20000 + RANDOM % 12000))
-next_port() { # advances `port` to a free one, so that no two listeners get the same
-  while port=$((port + 1)); do
-    (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null || return 0
-  done
-}
+# shellcheck source=tests/clients/ports.sh
+source "$here/ports.sh"
 
 start() { # PROGRAM NAME: starts a server on new ports; sets `endpoint` and `peer`
-  next_port
+  advance_port
   endpoint=127.0.0.1:$port
-  next_port
+  advance_port
   peer=$SCHEME://127.0.0.1:$port
   serve "$1" "$2"
 }
@@ -209,7 +205,7 @@ run_rust() {
 
 check_proxy() { # PROXY
   (cd "$here/go" && go build -o "$built/uploads" ./uploads)
-  next_port
+  advance_port
   check "$1" bash "$here/proxy.sh" "$1" "$scratch" "$port" "$built/uploads"
 }
 
